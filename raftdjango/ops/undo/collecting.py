@@ -40,6 +40,7 @@ class Collector:
         self._log = self._journal.logs[table]
         self._store = store
         self._rules = RowRules(
+            self._log.table.key_names,
             writes.auto_now.get(table, ()),
             lambda index: self._journal.commit(index).named.get(table, ()),
         )
@@ -53,11 +54,15 @@ class Collector:
             is_watched = self._table not in journal.unwatched
             now = journal.row(self._log.table, key) if is_watched else None
             effect = self._rules.net_effect(self._effective(history), now)
-            is_gone = is_watched and now is None
-            may_remove = self._table != CONTENT_TYPES_TABLE and not is_gone
-            if effect and (effect.action is not Action.REMOVE or may_remove):
+            if effect and not self._is_moot(effect, is_gone=is_watched and now is None):
                 row_id = RowId(journal.alias, self._table, key)
                 self._add(Row(row_id, effect.action, effect.before, effect.after, now), effect)
+
+    def _is_moot(self, effect: Effect, *, is_gone: bool) -> bool:
+        """Return whether an inserted row needs neither a deletion nor a conflict."""
+        return effect.action is Action.REMOVE and (
+            self._table == CONTENT_TYPES_TABLE or (is_gone and not effect.obstacle)
+        )
 
     def _effective(self, history: list[Write]) -> list[Write]:
         since = next(write.commit for write in history if write.is_own)
@@ -66,7 +71,8 @@ class Collector:
     def _add(self, row: Row, effect: Effect) -> None:
         own = effect.own
         step = own[0].step if row.action is Action.REMOVE else own[-1].step
-        number = self._store.add(row, own[0].commit, step)
+        is_replaced = row.action is Action.REVERT and any(w.kind is Kind.INSERT for w in own)
+        number = self._store.add(row, own[0].commit, step, is_replaced=is_replaced)
         deletion = self._follow_key_changes(number, own)
         if self._table in self._journal.migrated:
             self._store.leave(

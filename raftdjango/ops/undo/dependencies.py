@@ -185,7 +185,8 @@ class Dependencies:
         target = self._target(reference)
         assert target
         may_dangle = not link.is_enforced and link.kind is not LinkKind.TREE
-        if may_dangle and not target.passes_value_on(parent):
+        keeps_value = parent.is_replaced and not parent.alters(link.parent_columns)
+        if (may_dangle or keeps_value) and not target.passes_value_on(parent):
             since = self._translate(parent.first_commit, parent_alias, child.alias)
             if writes.is_unchanged(child.table, child.key, columns, since):
                 return

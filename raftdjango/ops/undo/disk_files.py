@@ -23,7 +23,7 @@ def leave_replaced_files(store: Store, since_ms: int) -> None:
     """Record a conflict for each row whose earlier file has been written since a time."""
     for (alias, table), (field_table, field) in product(store.tables(), file_fields()):
         if table == field_table and isinstance(field.storage, FileSystemStorage):
-            for number, row, _ in store.items(alias, table):
+            for number, row, *_ in store.items(alias, table):
                 if row.before and _is_replaced(field, row.before.get(field.column), since_ms):
                     store.leave(number, Conflict(row.id, Reason.FILE_REPLACED, (field.column,)))
 

@@ -75,7 +75,10 @@ class Target:
 
     def _items(self) -> Iterator[Item]:
         items = self._store.items(self._journal.alias, self.table)
-        return (item for item in items if item.alters(self._columns))
+        return filter(self._is_affected, items)
+
+    def _is_affected(self, item: Item) -> bool:
+        return item.is_replaced or item.alters(self._columns)
 
     def _fill(
         self, connection: sqlite3.Connection, name: str, rows: Iterable[tuple[int, Key | None]]
@@ -127,8 +130,9 @@ class Target:
     ) -> Problem | None:
         holder = self._holder(value)
         item = self._store.find(self._id(holder)) if holder else None
-        if holder and not (item and item.alters(self._columns)):
-            changes = self._changes(holder, since)
+        if holder and not (item and self._is_affected(item)):
+            # The writes of the change cancel out, or else the row would be affected.
+            changes = [write for write in self._changes(holder, since) if not write.is_own]
             if (not loss or loss.key == holder) and self._is_continuous(changes, loss):
                 return None
             return self._replaced(holder, [loss, *changes])

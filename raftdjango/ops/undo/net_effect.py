@@ -46,6 +46,7 @@ class Effect(NamedTuple):
 class RowRules(NamedTuple):
     """Applies the rules to the rows of one table."""
 
+    key_names: tuple[str, ...]
     auto_now: Collection[str]
     named_in: Callable[[int], Collection[str]]
     """Returns the case-folded columns of this table that a commit has set by name."""
@@ -123,6 +124,8 @@ class RowRules(NamedTuple):
 
     def _find_change(self, others: list[Write], columns: Collection[str]) -> Obstacle | None:
         for write in reversed(others):
+            if write.changes_key:
+                return Obstacle(Reason.CHANGED, write.commit, self.key_names)
             changed = [name for name in write.new if name in columns and name not in self.auto_now]
             if changed:
                 return Obstacle(Reason.CHANGED, write.commit, tuple(changed))
@@ -151,8 +154,11 @@ def _skip_vanished_rows(history: Sequence[Write]) -> list[Write]:
     for position, write in enumerate(history):
         if start is None:
             start = position if _is_own_change(write) else None
-        elif history[start].kind is Kind.INSERT and write.kind is Kind.DELETE and not write.is_own:
-            start = None
+        elif history[start].kind is Kind.INSERT and not write.is_own:
+            if write.changes_key:
+                break
+            if write.kind is Kind.DELETE:
+                start = None
     return [] if start is None else list(history[start:])
 
 

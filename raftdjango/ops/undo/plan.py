@@ -303,7 +303,7 @@ class UndoPlan:
         self.counts = self._store.counts()
         digest = hashlib.sha256()
         for alias in self.aliases:
-            for _, row, _ in self._store.items_to_write(alias):
+            for _, row, *_ in self._store.items_to_write(alias):
                 ignored = auto_now.get(row.id.table, ())
                 values = [item for item in (row.before or {}).items() if item[0] not in ignored]
                 digest.update(repr((*row.id, row.action.value, values)).encode())

@@ -60,6 +60,8 @@ class Item(NamedTuple):
     row: Row
     first_commit: int
     """The log index of the change's first write to the row."""
+    is_replaced: bool
+    """Whether the change deleted the row and then inserted another one with the same key."""
 
     @property
     def target(self) -> Values | None:
@@ -107,10 +109,10 @@ class Store:
 
     # Rows
 
-    def add(self, row: Row, first_commit: int, step: int) -> int:
+    def add(self, row: Row, first_commit: int, step: int, *, is_replaced: bool = False) -> int:
         """Add a row and return its number. Rows are written in descending order of `step`."""
         alias, table, key = row.id
-        data = pickle.dumps((key, row.before, row.after, row.now, first_commit))
+        data = pickle.dumps((key, row.before, row.after, row.now, first_commit, is_replaced))
         number = self._execute(
             "INSERT INTO rows VALUES (NULL, ?, ?, ?, ?, ?, ?)",
             (alias, table, repr(key), row.action.value, step, data),
@@ -121,9 +123,9 @@ class Store:
     def _items(self, clauses: str, *parameters: Any) -> Iterator[Item]:
         sql = f"SELECT number, alias, tbl, action, data FROM rows WHERE {clauses}"
         for number, alias, table, action, data in self._execute(sql, parameters):
-            key, before, after, now, first_commit = _load(data)
+            key, before, after, now, *details = _load(data)
             row = Row(RowId(alias, table, key), Action(action), before, after, now)
-            yield Item(number, row, first_commit)
+            yield Item(number, row, *details)
 
     def get(self, number: int) -> Item:
         """Return the row that has a number."""

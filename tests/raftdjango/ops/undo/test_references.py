@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage
+from django.db import transaction
 
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.undo.plan import plan_undo
@@ -205,6 +206,31 @@ def test_a_row_never_returns_with_the_file_of_a_stranger(site, m, storage):
     mistake = site.run(m.Scan.objects.create(file=ContentFile(b"mine", "a.txt")).delete)
     site.run(lambda: storage.delete("a.txt"), lambda: storage.save("a.txt", ContentFile(b"theirs")))
     assert reasons(site, mistake) == ["parent_replaced"]
+
+
+def test_a_name_that_the_change_gave_to_another_file_goes_with_both_rows(site, m, storage):
+    scan = m.Scan.objects.create(file=ContentFile(b"old", "a.txt"))
+    with site.request():
+        storage.delete("a.txt")
+        scan.delete()
+        m.Scan.objects.create(id=99, file=ContentFile(b"new", "a.txt"))
+    mistake = site.last
+    copying = site.run(lambda: m.Scan.objects.create(file="a.txt"))
+    assert reasons(site, mistake) == ["referenced", "depends"]
+    site.undo(copying)
+    assert site.undo(mistake) == Counts(restore=1, revert=1, remove=1)
+    with m.Scan.objects.get().file.open() as file:
+        assert file.read() == b"old"
+
+
+def test_a_parent_that_was_replaced_in_a_transaction_keeps_its_children(site, m):
+    m.Ticket.objects.create(team=register(m))
+    before = dump()
+    with site.request(), transaction.atomic():
+        query("DELETE FROM desk_team")
+        m.Team.objects.create(slug="a", motto="new")
+    site.undo(site.last)
+    assert dump() == before
 
 
 def test_the_purged_chunks_of_a_deleted_file_are_kept(site, m, storage):

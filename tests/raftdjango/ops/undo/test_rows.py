@@ -200,6 +200,12 @@ def test_a_changed_key_returns_only_if_the_row_is_as_it_was_left(site, m):
     assert sorted(teams.values_list("slug", flat=True)) == ["a", "b!!"]
 
 
+def test_an_inserted_row_whose_key_was_changed_is_a_conflict(site, m):
+    mistake = site.run(lambda: m.Team.objects.create(slug="a"))
+    site.run(lambda: m.Team.objects.update(slug="b"))
+    assert site.conflicts(mistake) == [("team", "a", "changed")]
+
+
 def move(*pairs):
     return [f"UPDATE desk_slot SET position = {to} WHERE id = {key}" for key, to in pairs]
 

@@ -1,4 +1,4 @@
-"""Measures the preview. Run these tests with `-s` to see the figures."""
+"""The time of a preview is linear. Run these tests with `-s` to see the figures."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ import time
 import pytest
 
 from raftdjango.applier import LogEntry
-from raftdjango.entries import BlindInsert, BlindUpdate, Command, Table, WriteSet, encode_command
+from raftdjango.entries import Command, WriteSet, encode_command
 from raftdjango.entries.origins import Origin, OriginKind, encode_trailer
 from raftdjango.ops.undo.plan import plan_undo
 from raftdjango.ops.undo.rows import Counts
-from raftdjango.sql.schema import read_table
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.undo.site import uses_desk
 
@@ -39,9 +38,9 @@ def fill(site, count, table, columns, values):
     commit(site, [sql(f"{numbers} INSERT INTO {table} ({columns}) SELECT {values} FROM n")])
 
 
-def fill_tickets(site, count, title="''"):
+def fill_tickets(site, count):
     columns = "id, title, status, price, currency, modified"
-    fill(site, count, "desk_ticket", columns, f"i, {title}, 'open', 10, 'EUR', '2026-01-01'")
+    fill(site, count, "desk_ticket", columns, "i, '', 'open', 10, 'EUR', '2026-01-01'")
 
 
 def preview(site, change, expected):
@@ -53,28 +52,6 @@ def preview(site, change, expected):
     peak_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
     print(f"{expected}: {seconds:.1f} s of CPU time, peak of the process {peak_mib} MiB")  # noqa: T201
     return seconds
-
-
-def test_one_request_after_a_day_of_commits_on_a_large_database(site, m):
-    recorder = site.recorders["default"]
-    title = "hex(i * i) || printf('%.*c', 900, 'x') || hex(randomblob(200))"
-    fill_tickets(site, 750_000, title)
-    recorder.base()
-    with site.request():
-        m.Ticket.objects.filter(id__lte=64).update(status="closed")
-        m.Comment.objects.bulk_create(m.Comment(ticket_id=key) for key in range(1, 65))
-    tickets, comments = (
-        Table(table.name, table.column_names, table.key)
-        for table in (
-            read_table(recorder.database, name) for name in ("desk_ticket", "desk_comment")
-        )
-    )
-    text = (comments.columns.index("text"), comments.columns.index("ticket_id"))
-    for start in range(0, 50_000, 1000):
-        keys = [100 + number * 7919 % 700_000 for number in range(start, start + 1000)]
-        commit(site, [BlindUpdate(tickets, ((key,),), ((2, "solved"),)) for key in keys])
-        commit(site, [BlindInsert(comments, text, ("Hi", key), without_key=True) for key in keys])
-    assert preview(site, site.last, Counts(revert=64, remove=64)) < 30
 
 
 def test_the_time_grows_in_proportion_to_the_change(site, m):

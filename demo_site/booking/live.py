@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from django.db import connection
-from django.http import HttpResponse, StreamingHttpResponse
+from django.http import StreamingHttpResponse
 from django.template.loader import render_to_string
 from django.utils import timezone
 from django.views.decorators.http import require_GET
@@ -47,6 +47,7 @@ def seating_context(event: Event, user_id: int | None) -> dict[str, Any]:
             {"number": number, "state": _seat_state(owners.get(number), user_id)}
             for number in range(1, event.seats + 1)
         ],
+        "is_live": hasattr(connection, "replication"),  # Plain SQLite cannot be watched.
         "is_logged_in": user_id is not None,
         "over": event.starts_at < timezone.now(),
         "counts": range(1, min(SEATS_PER_BOOKING_MAX, event.seats_left) + 1),
@@ -63,8 +64,6 @@ def _seat_state(owner: int | None, user_id: int | None) -> str:
 @require_GET
 def changes(request: HttpRequest, event_id: int) -> HttpResponseBase:
     """Stream the event's seating plan, now and after each change."""
-    if not hasattr(connection, "replication"):
-        return HttpResponse(status=204)  # Plain SQLite cannot be watched.
     return StreamingHttpResponse(
         _messages(event_id, request.user.pk),
         content_type="text/event-stream",

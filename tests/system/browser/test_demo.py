@@ -495,7 +495,6 @@ def test_an_event_whose_deletion_is_undone_returns_to_its_open_page(
     history = demo.url("n1", "admin/raftdjango/history/")
     wait_until(lambda: admin.goto(history) and link.count(), "the deletion in the history")
     link.click()
-    admin.check("[name=cache][value=keep]")
     admin.click(".raft-undo [type=submit]")
     admin.wait_for_selector(".raft-success")
     wait_for_seat(visitor, 7, "taken")

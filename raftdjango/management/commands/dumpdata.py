@@ -28,16 +28,17 @@ class Command(OneDatabaseCommand, dumpdata.Command):
 
     * The command warns if the dump omits uploaded files or shards.
     * A full dump excludes the `raftdjango` app. Its tables hold cluster state rather than project
-      data and cannot be loaded into another database, and its `Cluster` model has no table.
+      data and cannot be loaded into another database, and the models of its admin pages have no
+      tables.
     * The file that `--output` names is synced to disk.
     * If a backup file has its own alias in `DATABASES`, its dump includes the replicated models,
       which `ReplicatedRouter` would otherwise exclude.
     """
 
     def handle(self, *app_labels: str, **options: Any) -> Any:
-        """Dump the data. If app labels are given, exclude only the `Cluster` model."""
-        excluded = "raftdjango.Cluster" if app_labels else "raftdjango"
-        options["exclude"] = [*(options.get("exclude") or ()), excluded]
+        """Dump the data. If app labels are given, exclude only the models without tables."""
+        excluded = ["raftdjango.Cluster", "raftdjango.History"] if app_labels else ["raftdjango"]
+        options["exclude"] = [*(options.get("exclude") or ()), *excluded]
         database = options["database"]
         reject_files_only_database(database, FILES_HINT)
         if file_databases() and not (app_labels or self.has_database_option):

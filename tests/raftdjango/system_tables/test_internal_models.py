@@ -13,7 +13,7 @@ from raftdjango.celery.broker.holder import Disposition, Holder
 from raftdjango.celery.models import QueuedTask
 from raftdjango.celery.outbox import deliver
 from raftdjango.locks import lock
-from raftdjango.models import Cluster, LockPlace, State
+from raftdjango.models import Cluster, History, LockPlace, State
 from raftdjango.system_tables.internal_models import InternalModel
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -71,7 +71,7 @@ def test_the_broker_the_outbox_and_locks_send_no_signals(app: Celery, senders) -
 
 def test_every_model_with_rows_is_internal() -> None:
     ours = {model for model in apps.get_models() if model.__module__.startswith("raftdjango.")}
-    assert {model for model in ours if not issubclass(model, InternalModel)} == {Cluster}
+    assert {model for model in ours if not issubclass(model, InternalModel)} == {Cluster, History}
 
 
 def test_instances_have_defaults_and_deferred_fields_as_usual(app: Celery) -> None:

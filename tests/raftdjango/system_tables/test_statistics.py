@@ -17,7 +17,7 @@ from raftdjango.applier import Applier, open_database
 from raftdjango.celery.broker import queues
 from raftdjango.celery.models import QueuedTask
 from raftdjango.entries import Restore
-from raftdjango.models import Cluster
+from raftdjango.models import Cluster, History
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 from raftdjango.system_tables.statistics import OWN_TABLES
 from tests.raftdjango.applier.replica import Replica, sql
@@ -51,7 +51,7 @@ def count_steps(driver: sqlite3.Connection, work) -> int:
 
 def test_own_tables_lists_all_of_raftdjangos_tables() -> None:
     ours = {model for model in apps.get_models() if model.__module__.startswith("raftdjango.")}
-    tables = {model._meta.db_table for model in ours - {Cluster}}
+    tables = {model._meta.db_table for model in ours - {Cluster, History}}
     assert tables | {FILE_TABLE, CHUNK_TABLE, UNUSED_TABLE} <= set(OWN_TABLES)
 
 

@@ -84,9 +84,9 @@ class Journal:
     """A replayed copy of a database, and the writes since the change."""
 
     def __init__(
-        self, scope: Scope, timeline: Timeline, directory: Path, progress: StepProgress
+        self, scope: Scope, timeline: Timeline, path: Path, progress: StepProgress
     ) -> None:
-        """Rebuild the database as it was before the change, in an empty directory."""
+        """Rebuild the database as it was before the change, in a new file."""
         self.alias = scope.alias
         self.timeline_name = timeline.name
         self.index = scope.start
@@ -112,7 +112,6 @@ class Journal:
                 )
                 % {"alias": self.alias, "advice": instruction("backups")}
             )
-        path = directory / "copy.sqlite3"
         with ExitStack() as resources:
             try:
                 fetched = progress(gettext("Unpacking the base backup"))
@@ -126,7 +125,7 @@ class Journal:
                 closing(open_database(path, timeout_s=OPEN_TIMEOUT_S))
             )
             """A connection to the copy and the journal that has none of the journal's triggers."""
-            self._prepare(directory / "journal.sqlite3")
+            self._prepare(path.with_suffix(".writes"))
             self._resources = resources.pop_all()
 
     def _prepare(self, journal_path: Path) -> None:

@@ -232,9 +232,8 @@ class UndoPlan:
         if alias not in self._journals:
             timeline = current_timeline(alias)
             scope = Scope(alias, timeline, self.changes, self.references)
-            directory = self.directory / str(len(self._journals))
-            directory.mkdir()
-            journal = Journal(scope, timeline, directory, progress)
+            path = self.directory / f"copy-{len(self._journals)}.sqlite3"
+            journal = Journal(scope, timeline, path, progress)
             self._journals[alias] = self._resources.enter_context(closing(journal))
             self._read_archive(alias, progress)
         return self._journals[alias]

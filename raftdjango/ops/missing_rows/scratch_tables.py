@@ -71,11 +71,6 @@ def column_list(alias: str, names: Iterable[str]) -> str:
     return ", ".join(f"{alias}.{quote(name)}" for name in names)
 
 
-def key_text(alias: str, names: Iterable[str]) -> str:
-    """Return an SQL expression that formats the values of a key's columns as one text."""
-    return " || ', ' || ".join(f"quote({alias}.{quote(name)})" for name in names)
-
-
 class MissingRows:
     """The rows that exist in `old` but not in `main`. Each table is compared on first use."""
 
@@ -105,7 +100,8 @@ class MissingRows:
 
     def key_text_sql(self, table: str, alias: str) -> str:
         """Return an SQL expression that formats a row's primary key for display."""
-        return key_text(alias, self.current_tables[table].key_names)
+        names = self.current_tables[table].key_names
+        return " || ', ' || ".join(f"quote({alias}.{quote(name)})" for name in names)
 
     def tables_with_rows_to_restore(self) -> list[str]:
         """Return the tables that have at least one row to restore."""

@@ -52,11 +52,11 @@ class EffectiveWrites:
         return None
 
     def is_unchanged(self, table: str, key: Key, columns: Collection[str], since: int) -> bool:
-        """Return whether a row is known to have had its values of `columns` before a commit."""
-        log = self.journal.watching(table, columns)
-        return bool(log and columns) and all(
-            write.new.keys().isdisjoint(columns) for write in self.of_row(table, key, since)
-        )
+        """Return whether it is known that only the change has written `columns` since a commit."""
+        if not columns or not self.journal.watching(table, columns):
+            return False
+        writes = self.of_row(table, key, since)
+        return all(write.is_own or write.new.keys().isdisjoint(columns) for write in writes)
 
     def counts(self, table: str, write: Write, since: int) -> bool:
         """Return whether a write counts, when seen from a commit that is not later than it."""

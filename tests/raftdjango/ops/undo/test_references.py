@@ -233,6 +233,16 @@ def test_a_parent_that_was_replaced_in_a_transaction_keeps_its_children(site, m)
     assert dump() == before
 
 
+def test_a_child_that_the_change_moved_to_the_replacement_returns_to_its_parent(site, m):
+    m.Ticket.objects.create(sponsor=register(m))
+    before = dump()
+    with site.request():
+        m.Team.objects.all().delete()
+        m.Ticket.objects.update(sponsor=m.Team.objects.create(slug="a", code="x", motto="new"))
+    site.undo(site.last)
+    assert dump() == before
+
+
 def test_the_purged_chunks_of_a_deleted_file_are_kept(site, m, storage):
     storage.save("a.txt", ContentFile(b"mine"))
     mistake = site.run(lambda: storage.delete("a.txt"))

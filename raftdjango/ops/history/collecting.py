@@ -83,8 +83,10 @@ class Undos:
     def __init__(self) -> None:
         self._undos: dict[bytes, Undo] = {}
 
-    def add(self, alias: str, entry: FeedEntry, origin: Origin) -> None:
-        """Record a commit whose origin is an undo."""
+    def add(self, alias: str, entry: FeedEntry, origin: Origin | None) -> None:
+        """Record an entry if it is a commit of an undo. Adding an entry again has no effect."""
+        if not (origin and origin.undoes and is_commit(entry)):
+            return
         origin_id = proposal_id_of(entry.command or b"")[ORIGIN_SLICE]
         undo = self._undos.get(origin_id) or Undo(
             ChangeId(alias, entry.index), origin, entry.time_ms
@@ -206,7 +208,6 @@ class Collector:
             if not (has_undos or proposal_id[ORIGIN_SLICE] in builders or proposal_id in builders):
                 continue
             origin = read_origin(entry.command)
-            if has_undos and origin and origin.undoes and is_commit(entry):
-                self._undos.add(alias, entry, origin)
+            self._undos.add(alias, entry, origin)
             if builder := builders.get(change_key(proposal_id, origin)):
                 builder.add(alias, entry, origin)

@@ -58,11 +58,7 @@ def find_change(
 
     Raise `OperationAborted` if there is no such commit, or if the archive may be missing a part.
     """
-    # Log indexes and timelines are specific to one database, so a named timeline is read alone.
-    aliases = [id.alias] if source.timeline else [*archived_aliases(source), id.alias]
-    # Noting all positions first lets the archives catch up at the same time.
-    indexes = {alias: committed_index(alias) for alias in dict.fromkeys(aliases)}
-    timelines = {alias: current_timeline(alias, source, index) for alias, index in indexes.items()}
+    timelines = _current_timelines(id.alias, source)
     entry = _commit_at(timelines[id.alias], id)
     origin = read_origin(entry.command or b"")
     since_ms = _search_start_ms(timelines[id.alias], entry, origin.age_ms if origin else 0)
@@ -127,6 +123,14 @@ def split_change(change: Change, *, source: Source = OWN_HISTORY) -> Iterator[Ch
                 builder = ChangeBuilder()
                 builder.add(alias, entry, read_origin(entry.command or b""))
                 yield builder.build(Undos(), machines, is_whole=False)
+
+
+def _current_timelines(alias: str, source: Source) -> dict[str, Timeline]:
+    # A timeline's name is specific to one database, so a named timeline is read alone.
+    aliases = [alias] if source.timeline else [*archived_aliases(source), alias]
+    # Noting all positions first lets the archives catch up at the same time.
+    indexes = {name: committed_index(name) for name in dict.fromkeys(aliases)}
+    return {name: current_timeline(name, source, index) for name, index in indexes.items()}
 
 
 def _origin_id(entry: FeedEntry) -> bytes:

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from raftdjango.entries.feed import FeedEntry
     from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.history.changes import Change, Source
+    from raftdjango.ops.history.ranking import Part
     from raftdjango.ops.history.window import Window
 
 __all__ = ["Listing", "Order", "Query", "list_changes"]
@@ -188,15 +189,10 @@ class _Reader:
             return []
         collector = Collector(keys, self._ranking.undos)
         since_ms = next(iter(self.windows.values())).since_ms
-        began_ms = min(part.began_ms for part in parts) - CLOCK_SKEW_MAX_MS
         gaps = [Gap(since_ms - LOOKBACK_MS, "")]
         for alias, window in self.windows.items():
             timeline = window.timeline
-            ranges = [(part.first, part.last) for part in parts if part.alias == alias]
-            if began_ms < since_ms:
-                first = index_at(timeline, max(began_ms, since_ms - LOOKBACK_MS))
-                ranges.append((first, window.after))
-            for first, last in _merge_by_segment(timeline, ranges):
+            for first, last in _ranges_of(parts, alias, window):
                 collector.read(alias, self._entries(alias, first, last), has_undos=False)
             collector.read(alias, self._entries(alias, window.last + 1, last_entry_index(timeline)))
             gaps += gap_before(timeline) + self._gaps[alias]
@@ -246,6 +242,16 @@ class _Reader:
 
 def _about(alias: str, message: str) -> str:
     return gettext("Database %(alias)s: %(message)s") % {"alias": alias, "message": message}
+
+
+def _ranges_of(parts: list[Part], alias: str, window: Window) -> list[tuple[int, int]]:
+    """Return the ranges of a database's entries, up to the window's end, that have these parts."""
+    ranges = [(part.first, part.last) for part in parts if part.alias == alias]
+    began_ms = min(part.began_ms for part in parts) - CLOCK_SKEW_MAX_MS
+    if began_ms < window.since_ms:
+        first = index_at(window.timeline, max(began_ms, window.since_ms - LOOKBACK_MS))
+        ranges.append((first, window.after))
+    return _merge_by_segment(window.timeline, ranges)
 
 
 def _merge_by_segment(timeline: Timeline, ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:

@@ -14,6 +14,7 @@ from django.utils.translation import gettext, ngettext
 from raftdjango.consistency import local
 from raftdjango.ops.history.changes import PARTIAL_PREFIX, UNFINISHED_SUFFIX, ChangeKind
 from raftdjango.ops.history.tables import never_undone_tables
+from raftdjango.shards.current import NoShardChosen
 from raftdjango.shards.databases import KEYS_TABLE
 from raftdjango.sql.schema import fold_case
 from raftdjango.storage.tables import FILE_TABLE
@@ -143,7 +144,8 @@ def user_names(keys: Iterable[str]) -> dict[str, str]:
         with suppress(ValidationError):
             valid_keys[model._meta.pk.to_python(key)] = key
     # The history must also be readable while the cluster is down, or its database is empty.
-    with suppress(Error), local():
+    # If users are sharded, a key does not identify a user, so it is shown as it is.
+    with suppress(Error, NoShardChosen), local():
         for value, user in model._base_manager.in_bulk(valid_keys).items():
             names[valid_keys[value]] = str(user.get_username())
     return names
@@ -153,7 +155,7 @@ def user_key(name: str) -> str:
     """Return the key of the user who has a username. Any other text is taken to be a key."""
     if apps.is_installed("django.contrib.auth"):
         model = get_user_model()
-        with suppress(Error, ValidationError, ValueError), local():
+        with suppress(Error, NoShardChosen, ValidationError, ValueError), local():
             if user := model._base_manager.filter(**{model.USERNAME_FIELD: name}).first():
                 return str(user.pk)
     return name

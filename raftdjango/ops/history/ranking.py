@@ -147,8 +147,7 @@ class Ranking:
             command = entry.command or b""
             origin = read_origin(command)
             key = change_key(proposal_id_of(command), origin)
-            if origin and origin.undoes:
-                self.undos.add(alias, entry, origin)
+            self.undos.add(alias, entry, origin)
             rows = self._estimate(key, entry, origin)
             yield (
                 key,
@@ -189,17 +188,13 @@ class Ranking:
         outline = Outline.of(entry)
         rows = None
         for write in outline.writes():
-            if not self._is_relevant(write.table) or (
-                write.table in self._routine_tables and self._is_routine(write, outline, origin)
-            ):
-                continue
-            is_repeated = key and self._is_repeated(key, write)
-            rows = (rows or 0) + (0 if is_repeated else write.rows or 1)
-        if rows is None and is_restore(entry):
-            return 0  # A restore affects every table.
-        if rows is None and self._requested_tables is None and outline.header.fence:
-            return 0
-        return rows
+            if self._is_relevant(write.table) and not self._is_routine(write, outline, origin):
+                rows = (rows or 0) + self._new_rows(key, write)
+        if rows is not None:
+            return rows
+        # A restore affects every table. A migration may only have added an index.
+        is_migration = self._requested_tables is None and outline.header.fence
+        return 0 if is_migration or is_restore(entry) else None
 
     def _check_relevance(self, table: str) -> bool:
         table = fold_case(table)
@@ -210,7 +205,7 @@ class Ranking:
 
     def _is_routine(self, write: Write, outline: Outline, origin: Origin | None) -> bool:
         """Return whether a write records a login, or a run of a periodic task."""
-        if write.verb != "UPDATE" or write.rows != 1:
+        if write.table not in self._routine_tables or (write.verb, write.rows) != ("UPDATE", 1):
             return False
         tables = outline.header.tables
         if write.table == PERIODIC_TASK_TABLE:
@@ -220,16 +215,15 @@ class Ranking:
         columns = [tables[operation.table].columns[position] for position in operation.columns]
         return columns == ["last_login"] and (origin is None or origin.kind is OriginKind.REQUEST)
 
-    def _is_repeated(self, key: bytes, write: Write) -> bool:
-        row = key, write.table, write.operation.key
-        if write.verb != "UPDATE" or write.rows > 1 or not write.operation.key:
-            return False
-        if row in self._recent_rows:
-            return True
-        if len(self._recent_rows) >= RECENT_ROWS_MAX:
-            self._recent_rows.clear()
-        self._recent_rows.add(row)
-        return False
+    def _new_rows(self, key: bytes | None, write: Write) -> int:
+        if key and (write.verb, write.rows) == ("UPDATE", 1) and write.operation.key:
+            row = key, write.table, write.operation.key
+            if row in self._recent_rows:
+                return 0
+            if len(self._recent_rows) >= RECENT_ROWS_MAX:
+                self._recent_rows.clear()
+            self._recent_rows.add(row)
+        return write.rows or 1
 
 
 def _user_table() -> str:

@@ -98,15 +98,15 @@ class Outline(NamedTuple):
             kind = operation.kind
             if kind in _REPORTING_KINDS and remaining:
                 remaining -= 1
-            if verb := _LISTED_VERBS.get(kind):
-                if kind != UPDATE or operation.new:
-                    yield Write(tables[operation.table], verb, operation.rows or 1, operation)
-            elif kind in _UNLISTED_KINDS:
+            if kind in _UNLISTED_KINDS:
                 if remaining is None:
                     remaining = self._count_after_first_unlisted()
                 rows = self._rows(operation, is_last=not remaining)
-                if write := _unlisted_write(operation, tables, rows):
-                    yield write
+                write = _unlisted_write(operation, tables, rows)
+            else:
+                write = _listed_write(operation, tables)
+            if write:
+                yield write
 
     def _operations(self) -> Iterator[pb.Operation]:
         if not self.parts:
@@ -136,6 +136,13 @@ def shape_of(entry: FeedEntry) -> tuple[bytes, int]:
     shape = pb.CommandShape.FromString(entry.command or b"")
     shape.DiscardUnknownFields()
     return shape.SerializeToString(), pb.ApplyResult.FromString(entry.apply_result).row_count
+
+
+def _listed_write(operation: pb.Operation, tables: list[str]) -> Write | None:
+    verb = _LISTED_VERBS.get(operation.kind)
+    if verb is None or (verb == "UPDATE" and not operation.columns):
+        return None
+    return Write(tables[operation.table], verb, operation.rows or 1, operation)
 
 
 def _unlisted_write(operation: pb.Operation, tables: list[str], rows: int | None) -> Write | None:

@@ -1,16 +1,12 @@
-"""Describes what an undo cannot do by writing rows: files in other storages, and triggers.
-
-Only the files on this machine's disk are looked up. A remote storage would need a request for each.
-"""
+"""Describes what an undo cannot do by writing rows: files in other storages, and triggers."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.core.files.storage import FileSystemStorage
 from django.utils.translation import gettext
 
-from raftdjango.ops.missing_rows.files import format_names, modification_time_ms
+from raftdjango.ops.missing_rows.files import format_names
 from raftdjango.ops.undo.references import file_fields
 from raftdjango.ops.undo.writing import project_triggers, written_tables
 from raftdjango.sql.schema import fold_case
@@ -57,24 +53,19 @@ def _names(rows: Iterable[Values | None], field: Any) -> set[str]:
 def _file_notes(plan: UndoPlan, table: str, field: Any) -> Iterator[str]:
     returning = _names((row.before for row in plan.rows(table) if not row.conflict), field)
     leaving = _names((row.after for row in plan.rows(table) if not row.conflict), field)
-    returning_names = sorted(returning - leaving)
     leaving_names = sorted(leaving - returning)
     label = f"{field.model._meta.label}.{field.name}"
-    if isinstance(field.storage, FileSystemStorage):
-        returning_names = [
-            name for name in returning_names if modification_time_ms(field.storage, name) is None
-        ]
-        message = gettext(
+    times = {name: plan.outside_files.time_ms(field, name) for name in sorted(returning - leaving)}
+    if missing_names := [name for name, time_ms in times.items() if time_ms is None]:
+        yield gettext(
             "The files of %(field)s are not in a database, so the undo cannot restore them. These "
-            "files no longer exist on this machine: %(names)s."
-        )
-    else:
-        message = gettext(
-            "The files of %(field)s are not in a database, so the undo cannot restore them. Check "
-            "that these files have not been deleted or replaced: %(names)s."
-        )
-    if returning_names:
-        yield message % {"field": label, "names": format_names(returning_names)}
+            "files no longer exist: %(names)s."
+        ) % {"field": label, "names": format_names(missing_names)}
+    if unknown_names := [name for name, time_ms in times.items() if time_ms == 0]:
+        yield gettext(
+            "The storage of %(field)s does not report modification times. Check that these files "
+            "have not been replaced: %(names)s."
+        ) % {"field": label, "names": format_names(unknown_names)}
     if leaving_names:
         yield gettext(
             "The files of %(field)s are not in a database, so the undo does not delete these "

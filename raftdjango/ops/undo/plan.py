@@ -32,8 +32,8 @@ from raftdjango.ops.undo import conflicts
 from raftdjango.ops.undo.applying import apply_plan
 from raftdjango.ops.undo.collecting import Collector, leave_unrecorded_table
 from raftdjango.ops.undo.dependencies import Dependencies
-from raftdjango.ops.undo.disk_files import leave_replaced_files
 from raftdjango.ops.undo.journal import Journal
+from raftdjango.ops.undo.outside_files import OutsideFiles
 from raftdjango.ops.undo.references import auto_now_columns, find_references
 from raftdjango.ops.undo.rows import Counts, Step
 from raftdjango.ops.undo.scope import Scope, not_undoable
@@ -100,6 +100,7 @@ class UndoPlan:
         self.origin_ids = tuple(dict.fromkeys(change.origin_id for change in changes))
         self.directory = directory
         self.references = find_references()
+        self.outside_files = OutsideFiles()
         self.counts: dict[tuple[str, str], Counts] = {}
         """The numbers of rows by alias and case-folded table."""
         self.digest = ""
@@ -244,7 +245,7 @@ class UndoPlan:
         store = self._store
         store.clear()
         self._collect([writes_in(alias) for alias in self._written_aliases()], progress)
-        leave_replaced_files(store, min(change.time_ms for change in self.changes))
+        self.outside_files.leave_replaced(store, min(change.time_ms for change in self.changes))
         dependencies = Dependencies(store, self.references, writes_in)
         tick = _ticker(progress(gettext("Checking the references")), len(store))
         for alias, table in store.tables():

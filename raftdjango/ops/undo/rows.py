@@ -55,7 +55,7 @@ class Reason(StrEnum):
     REFERENCED = "referenced"
     """The row `other` would lose its parent, or get a different one."""
     FILE_REPLACED = "file_replaced"
-    """The earlier value of `columns` names a file on disk that has been written since."""
+    """The earlier value of `columns` names a file in another storage that was written later."""
     TREE_CHANGED = "tree_changed"
     """A later write renumbered the nested sets of the row's tree."""
     MIGRATED = "migrated"

@@ -4,6 +4,7 @@ import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from functools import partial
 from types import SimpleNamespace
 from unittest import mock
@@ -11,7 +12,7 @@ from unittest import mock
 import pytest
 from django.core.cache import cache
 from django.core.files.base import ContentFile
-from django.core.files.storage import storages
+from django.core.files.storage import InMemoryStorage, storages
 from django.core.management import call_command
 from django.db import connections, transaction
 from django.db.models import Value
@@ -569,6 +570,25 @@ def a_purge_just_before_the_commit_leaves_no_broken_file():
     assert read("logos", "racing.txt") == b"racing"
 
 
+def a_reused_name_in_a_remote_storage_is_a_conflict():
+    remote = InMemoryStorage()
+    with mock.patch.object(Document._meta.get_field("scan"), "storage", remote):
+        document = Document.objects.create(scan=remote.save("cv.txt", ContentFile(b"mine")))
+        with request() as change:
+            document.delete()
+        later = datetime(2999, 1, 1, tzinfo=UTC)
+        with mock.patch.object(remote, "get_modified_time", return_value=later):
+            assert [conflict.reason for conflict in conflicts(change)] == [Reason.FILE_REPLACED]
+        with (
+            mock.patch.object(remote, "exists", side_effect=RuntimeError("timed out")),
+            pytest.raises(OperationAborted, match="Run the undo again when the storage"),
+        ):
+            undo(change)
+        earlier = datetime(2001, 1, 1, tzinfo=UTC)
+        with mock.patch.object(remote, "get_modified_time", return_value=earlier):
+            assert undo(change).counts == Counts(restore=1)
+
+
 def files_on_disk_get_a_note_and_a_reused_name_is_a_conflict():
     disk = storages["disk"]
     document = Document.objects.create(scan=disk.save("old.txt", ContentFile(b"mine")))
@@ -577,7 +597,7 @@ def files_on_disk_get_a_note_and_a_reused_name_is_a_conflict():
         document.scan.save("new.txt", ContentFile(b"new"))
     with planning(change) as plan:
         missing, kept = undo_notes(plan)
-    assert missing.text.endswith("no longer exist on this machine: old.txt.")
+    assert missing.text.endswith("no longer exist: old.txt.")
     assert kept.text.endswith("does not delete these files: new.txt.")
     later = tables.now() + 60
     os.utime(disk.path(disk.save("old.txt", ContentFile(b"a stranger's"))), (later, later))

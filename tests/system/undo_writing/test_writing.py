@@ -47,6 +47,7 @@ def worker(cluster):
         "unusual_names_and_values_return_exactly",
         "an_overwritten_file_gets_its_content_back",
         "a_purge_just_before_the_commit_leaves_no_broken_file",
+        "a_reused_name_in_a_remote_storage_is_a_conflict",
         "files_on_disk_get_a_note_and_a_reused_name_is_a_conflict",
     ],
 )

@@ -98,6 +98,7 @@ GROUPS = {
         Entry("history", "history.ShowHistory", "Show when rows were changed or deleted."),
         Entry("undo", "undo.Undo", "Take back what one request, task or command has written."),
         Entry("restore", "restore.Restore", "Restore the whole site, or only deleted rows."),
+        Entry("verify", "repairs.Verify", "Check that all machines have the same data."),
         Entry(
             "recover",
             "repairs.Recover",
@@ -155,7 +156,6 @@ RARE = [
     ),
     Entry("transfer", "members.Transfer", "Make another machine the leader."),
     Entry("vacuum", "vacuum.Vacuum", "Shrink a machine's database file after deleting rows."),
-    Entry("verify", "repairs.Verify", "Check that all machines have the same data."),
 ]
 """The commands that `raftdjango --help` only names."""
 COMMANDS = {entry.name: entry for entry in chain(*GROUPS.values(), RARE)}

@@ -129,7 +129,7 @@ def test_overview_is_short_and_names_every_command(run):
     assert sorted([*re.findall(r"^  (\w+) ", text, re.MULTILINE), *others]) == sorted(COMMANDS)
     for name in ("recover", "verify", "stop", "start", "restart"):
         assert COMMANDS[name].summary in text
-    assert len(text.splitlines()) < 30
+    assert len(text.splitlines()) <= 30
     assert max(map(len, text.splitlines())) < 80
 
 

@@ -37,18 +37,21 @@ class EventAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
 @admin.register(Booking)
 class BookingAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """An admin in which bookings can be viewed and deleted.
+    """An admin in which bookings can be added and deleted, but not moved.
 
-    Bookings must be created through `seats.py`, which keeps `Event.seats_taken` up to date.
+    The history page brings back a deleted booking only for a user who may add bookings.
     """
 
     list_display = ("event", "seat", "user", "booked_at")
     list_select_related = ("event", "user")
     search_fields = ("event__title", "user__username")
     fields: ClassVar = ("event", "seat", "user", "booked_at")
+    readonly_fields = ("booked_at",)
+    autocomplete_fields = ("event", "user")
 
-    def has_add_permission(self, request: object) -> bool:
-        return False
+    def save_model(self, request: object, obj: Booking, form: object, change: object) -> None:
+        obj.save()
+        Event.objects.filter(pk=obj.event_id).recount_seats()
 
     def has_change_permission(self, request: object, obj: Booking | None = None) -> bool:
         return False

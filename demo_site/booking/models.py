@@ -173,6 +173,11 @@ class Booking(models.Model):
     def __str__(self) -> str:
         return f"Seat {self.seat} of {self.event}"
 
+    def clean(self) -> None:
+        """Require a seat that is on the seating plan."""
+        if self.event_id and self.seat is not None and not 1 <= self.seat <= self.event.seats:
+            raise ValidationError({"seat": f"Choose a seat from 1 to {self.event.seats}."})
+
 
 @receiver(post_delete, sender=Booking)
 def recount_seats(instance: Booking, using: str, **kwargs: Any) -> None:

@@ -47,6 +47,14 @@ class EventAdminTests(TestCase):
     def test_an_event_can_be_added(self) -> None:
         assert self.save(reverse("admin:booking_event_add"), 5).status_code == 302
 
+    def test_a_booking_can_be_added_only_for_a_free_seat(self) -> None:
+        url = reverse("admin:booking_booking_add")
+        data = {"event": self.event.pk, "user": self.bookings[0].user_id, "seat": 10}
+        for wrong in ({"seat": 0}, {"seat": 7}, {"seat": 11}, {"seat": ""}, {"event": ""}):
+            assert self.client.post(url, data | wrong).context["adminform"].errors
+        assert self.client.post(url, data).status_code == 302
+        assert Event.objects.get().seats_taken == Booking.objects.count() == 4
+
     def test_an_event_is_deleted_with_its_bookings(self) -> None:
         self.delete(self.event)
         assert not Booking.objects.exists()

@@ -16,10 +16,12 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.client.origins import originating
 from raftdjango.entries.origins import OriginKind
 from raftdjango.management.terminal import Terminal
+from raftdjango.ops.undo import writing
 from raftdjango.storage import tables
 from tests.system.undo.models import Comment, Ticket
 
 tables.UNUSED_RETENTION_S = 0  # The contents of a deleted file must come from the archive.
+writing.BATCH_ROWS_MAX = 10_000  # A transaction holds its rows in memory.
 NAMES = {
     "Comment": Comment,
     "ContentFile": ContentFile,

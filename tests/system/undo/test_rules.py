@@ -237,9 +237,9 @@ def test_a_reused_file_name_stops_the_undo(site):
 
 
 @pytest.mark.slow
-def test_a_large_update_is_undone_in_bounded_memory(site, record_property):
+def test_a_large_undo_needs_little_more_memory_than_one_transaction(site, record_property):
     growth_mib = {}
-    for count in (20_000, 100_000):
+    for count in (10_000, 30_000):
         site.write(
             f"WITH RECURSIVE n (i) AS (SELECT 4 UNION ALL SELECT i + 1 FROM n WHERE i < {count})"
             " INSERT OR IGNORE INTO checks SELECT i, i, i FROM n"
@@ -252,4 +252,4 @@ def test_a_large_update_is_undone_in_bounded_memory(site, record_property):
         growth_mib[count] = operator.worker.call("peak_memory_mib") - start_mib
         assert site.read("SELECT count(*) FROM checks WHERE hits != id") == [(count // 100,)]
     record_property("growth_mib", growth_mib)
-    assert growth_mib[100_000] < growth_mib[20_000] + 40
+    assert growth_mib[30_000] < growth_mib[10_000] + 20

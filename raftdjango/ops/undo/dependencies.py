@@ -126,7 +126,7 @@ class Dependencies:
             self._store.relate(parent.number, item.number, Relation.ENABLES)
             if reference.link.kind is LinkKind.FILE:
                 self._store.relate(item.number, parent.number, Relation.SELECTS)
-            elif parent.row.action is Action.RESTORE:
+            elif parent.row.action is Action.RESTORE or parent.is_replaced:
                 self._store.relate(parent.number, item.number, Relation.SELECTS)
                 self._store.relate(item.number, parent.number, Relation.COMPLETES)
 

@@ -107,7 +107,7 @@ class Counts(NamedTuple):
     left: int = 0
     """The rows that have a conflict. The other fields don't include them."""
     incomplete: int = 0
-    """The rows among `restore` that return without a child that they had."""
+    """The deleted rows that return without a child that they had. They also count as written."""
 
     @property
     def writes(self) -> int:

@@ -121,6 +121,13 @@ def test_a_row_without_one_of_its_children_is_incomplete(site, m):
     assert list(m.Ticket.objects.values_list("tags", flat=True)) == [2]
 
 
+def test_a_replaced_row_without_one_of_its_children_is_incomplete(site, m):
+    m.Ticket.objects.create(id=1, team=register(m))
+    mistake = site.run(m.Team.objects.all().delete, lambda: m.Team.objects.create(slug="a"))
+    site.run(lambda: m.Ticket.objects.create(id=1))
+    assert site.undo(mistake, skip=True) == Counts(revert=1, left=1, incomplete=1)
+
+
 def test_an_inserted_row_that_stays_keeps_its_parent_and_its_children(site, m):
     with site.request():
         m.Comment.objects.create(ticket=m.Ticket.objects.create(team=register(m)))

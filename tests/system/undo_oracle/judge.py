@@ -159,7 +159,9 @@ def _missing_children(expectation, result):
         for columns in references_of(child.table, effect.undone):
             parent = effect.writes[0].before.parents.get((child, columns))
             is_restored = parent in result and parent not in expectation.now
-            if is_restored and result.parents.get((child, columns)) != parent:
+            is_missing = result.parents.get((child, columns)) != parent
+            # A file is whole even if no row names it.
+            if is_restored and is_missing and parent.table not in FILE_TABLES:
                 yield parent, child
 
 

@@ -22,9 +22,10 @@ def undo(commits, read_rows):
         }
         try:
             result = plan.apply()
-        except OperationAborted:
+        except OperationAborted as error:
             if not report["conflicts"]:
                 raise
+            error.add_note("\n".join(report["conflicts"]))  # In case the second attempt fails.
             report["rows_when_stopped"] = read_rows()
             result = plan.apply(skip_conflicts=True)
     return report | {

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftdjango.entries import Barrier, MigrationLock
+from raftdjango.entries.origins import Origin, OriginKind
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.history.changes import ChangeId, ChangeKind, CommitRange
 from raftdjango.ops.history.finding import find_change, find_commits
@@ -49,6 +50,15 @@ def test_any_commit_finds_the_whole_change(shop, other):
     assert (change.origin.name, change.origin.user, change.machine) == ("POST orders/", "7", "n1")
     assert change.tables["shop_order"].updated == 3
     assert change in listed(shop).changes
+
+
+def test_the_search_goes_back_as_far_as_the_origin_is_old(shop):
+    origin = Origin(OriginKind.PROCESS, "shell")
+    first = shop.order(origin=origin, request=1)
+    shop.flush()
+    shop.idle(3600)
+    last = shop.order(origin=origin._replace(age_ms=3_601_000), request=1)
+    assert found(shop, last).commits == {"default": [first, last]}
 
 
 def test_a_clock_that_jumps_forward_does_not_hide_the_first_commit(shop):

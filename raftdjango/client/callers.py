@@ -7,8 +7,10 @@ without arguments. `patches/callers.py` records the current request or command i
 from __future__ import annotations
 
 import os
+import re
 import sys
 from contextvars import ContextVar
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -16,6 +18,9 @@ if TYPE_CHECKING:
 
 METHODS = frozenset({"GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"})
 """The HTTP methods that may appear in a caller name. Clients can send any text as a method."""
+_PARAMETER = re.compile(r"<[^>]*>")
+_TOKEN = re.compile(r"(?=[^/]*\d)[^/]{16}")
+"""A long path segment with a digit. The route of a webhook often has its secret built in."""
 
 current_caller: ContextVar[HttpRequest | str | None] = ContextVar("raftdjango_caller", default=None)
 """The HTTP request being handled, or the name of the running command or task."""
@@ -59,11 +64,17 @@ def method_of(request: HttpRequest) -> str:
 
 
 def route_of(request: HttpRequest) -> str:
-    """Return the route, the view's name if the route is a regular expression, or "" if unknown."""
+    """Return the route, the view's name if the route cannot be shown, or "" if unknown."""
     match = request.resolver_match
     if match is None:
         return ""
     route = match.route  # This can be None if a middleware resolved the URL itself.
-    if route is None or "(" in route or "^" in route or "$" in route:
+    if route is None or not _can_show(route):
         return getattr(match, "_func_path", match.view_name)
     return f"/{route}"
+
+
+@lru_cache(maxsize=1024)
+def _can_show(route: str) -> bool:
+    is_regular_expression = "(" in route or "^" in route or "$" in route
+    return not (is_regular_expression or _TOKEN.search(_PARAMETER.sub("", route)))

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, Any
 
-from django.utils.functional import LazyObject, empty
+from django.utils.functional import LazyObject
 
 from raftdjango.client import callers
 from raftdjango.entries.origins import Assigned, Origin, OriginKind
@@ -90,7 +90,8 @@ def _key_if_loaded(user: Any) -> str:
     """Return a user's primary key. Loading a lazy user would run queries in the commit."""
     while issubclass(type(user), LazyObject):
         user = user._wrapped
-    key = None if user is empty else getattr(user, "pk", None)
+    # An API may authenticate another object, whose key is a secret or equals some user's key.
+    key = getattr(user, "pk", None) if hasattr(type(user), "USERNAME_FIELD") else None
     return "" if key is None else str(key)
 
 

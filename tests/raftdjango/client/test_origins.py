@@ -77,7 +77,23 @@ def pattern(request, token):
     return HttpResponse()
 
 
+class Credential:
+    """An authentication class may put any object in `request.user`."""
+
+    @property
+    def pk(self):
+        raise KeyError("user_id")
+
+
+def as_other_object(request, is_model):
+    request.user = Account(pk=1) if is_model else Credential()
+    write()
+    return HttpResponse()
+
+
 urlpatterns = [
+    path("object/<int:is_model>/", as_other_object),
+    path("hook/123456789:AAHdqTcvCH1vGWJxfSeofSAs0K5PALDsaw/<token>/", pattern),
     path("reset/<token>/", everywhere),
     path("async/", asynchronous),
     path("api/", api),
@@ -126,6 +142,17 @@ def test_each_request_is_another_origin(user, commits):
     write()
     assert len({origin_id for origin_id, _ in commits}) == 3
     assert commits[0][1].name == f"OTHER {__name__}.pattern"
+
+
+def test_a_route_that_contains_a_token_is_not_recorded(user, commits):
+    Client().post("/hook/123456789:AAHdqTcvCH1vGWJxfSeofSAs0K5PALDsaw/1/")
+    assert commits[-1][1].name == f"POST {__name__}.pattern"
+
+
+@pytest.mark.parametrize("is_model", [0, 1])
+def test_the_key_of_another_object_is_not_taken_for_a_users(user, commits, is_model):
+    Client().post(f"/object/{is_model}/")
+    assert commits[-1][1].user == ""
 
 
 def test_the_user_of_an_async_view_is_recorded(user, commits):

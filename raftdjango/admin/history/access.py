@@ -7,7 +7,7 @@ therefore apply to whole tables:
 * A table is visible if a `ModelAdmin` or an inline shows the user **every** row of it. Its
   queryset has no filter, and it grants the permission without looking at the object.
 * A column is visible if that `ModelAdmin` has it in its form or its list, and can be reverted if
-  the form lets the user edit it.
+  the form lets the user edit it and offers all its choices.
 * A model that is not in the admin needs the usual permissions, and has no hidden columns.
 * The rows of a many-to-many field count as that field.
 * A superuser is exempt from the limits on rows and from read-only fields, and is the only user who
@@ -21,12 +21,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from django.contrib.admin.utils import flatten_fieldsets
 from django.contrib.auth import get_permission_codename
+from django.forms import PasswordInput
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from django.contrib.admin import AdminSite
     from django.db.models import Model
+    from django.forms import BaseForm, Field
     from django.http import HttpRequest
 
 ACTIONS = frozenset({"add", "change", "delete"})
@@ -130,10 +132,18 @@ class Access:
     def _admin_rights(self, model_admin: Any, parents: list[Any]) -> Rights:
         in_form = set(flatten_fieldsets(self._ask_for_form(model_admin.get_fieldsets)))
         in_list = () if parents else model_admin.get_list_display(self._request)
+        build_form = partial(_build_form, model_admin, is_inline=bool(parents))
+        form = self._ask(build_form)
+        any_form = form or _attempt(partial(build_form, self._request, None))
+        passwords = {
+            name
+            for name, field in getattr(any_form, "fields", {}).items()
+            if isinstance(field.widget, PasswordInput)
+        }
         return Rights(
             actions=self._admin_actions(model_admin, parents),
-            shown=frozenset({*in_form, *in_list}),
-            read_only=self._read_only_fields(model_admin, in_form),
+            shown=frozenset({*(in_form - passwords), *in_list}),
+            read_only=self._read_only_fields(model_admin, in_form, form),
         )
 
     def _admin_actions(self, model_admin: Any, parents: list[Any]) -> frozenset[str]:
@@ -147,15 +157,19 @@ class Access:
         }
         return frozenset(action for action, is_permitted in answers.items() if is_permitted)
 
-    def _read_only_fields(self, model_admin: Any, in_form: set[Any]) -> frozenset[str]:
+    def _read_only_fields(
+        self, model_admin: Any, in_form: set[Any], form: BaseForm | None
+    ) -> frozenset[str]:
         """Return the fields that the form withholds. Those with `editable=False` are in no form."""
         if self.is_superuser:
             return frozenset()
         opts = model_admin.opts
         fields = {field.name for field in (*opts.fields, *opts.many_to_many) if field.editable}
         read_only = self._ask(model_admin.get_readonly_fields)
-        editable = set() if read_only is None else in_form - set(read_only)
-        return frozenset(fields - editable)
+        if form is None or read_only is None:
+            return frozenset(fields)
+        inputs = {name for name, field in form.fields.items() if _accepts_any_value(field)}
+        return frozenset(fields - (inputs & in_form).difference(read_only))
 
     def _permission_rights(self, alias: str, model: type[Model]) -> Rights | None:
         opts = model._meta
@@ -182,6 +196,23 @@ class Access:
             return None
         is_editable = "change" in rights.actions and name not in rights.read_only
         return Rights(ACTIONS if is_editable else frozenset())
+
+
+def _build_form(model_admin: Any, request: HttpRequest, obj: Any, *, is_inline: bool) -> Any:
+    """Return an empty form for editing an object."""
+    if is_inline:
+        return model_admin.get_formset(request, obj).form()
+    return model_admin.get_form(request, obj, change=True)()
+
+
+def _accepts_any_value(field: Field) -> bool:
+    """Return whether an input is enabled, and offers every row that its model field allows."""
+    queryset = getattr(field, "queryset", None)
+    if field.disabled or queryset is None:
+        return not field.disabled
+    allowed = queryset.model._default_manager.all()
+    has_own_limit = getattr(field, "limit_choices_to", None)
+    return bool(has_own_limit or queryset.query.where == allowed.query.where)
 
 
 def _attempt(question: Callable[[], Any]) -> Any:

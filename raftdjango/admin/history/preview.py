@@ -17,9 +17,11 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.admin.history.changelist import describe_visible_part, to_datetime
+from raftdjango.messages.wording import format_duration
 from raftdjango.ops.history.changes import Change, ChangeId, ChangeKind, TableCount
 from raftdjango.ops.history.naming import TableNames, user_names
 from raftdjango.ops.undo.conflicts import blocking_change, describe_conflict
+from raftdjango.ops.undo.display import LONG_CHANGE_S
 from raftdjango.ops.undo.rows import Action, Conflict, Counts, Reason, RowId
 from raftdjango.sql.schema import fold_case
 from raftdjango.storage.tables import FILE_TABLE
@@ -175,10 +177,13 @@ class Preview:
         """Return the template context, apart from the form."""
         summary = self._report["change"]
         conflicts = list(self._conflicts())
+        is_long = summary["duration_s"] >= LONG_CHANGE_S
         return {
             "time": to_datetime(summary["time_ms"]),
             "author": user_names([summary["user"]])[summary["user"]],
             "origin": summary["origin"],
+            "commit_count": summary["commit_count"],
+            "duration": is_long and format_duration(summary["duration_s"]),
             "undone_by": summary["undone_by"],
             "phrases": self.phrases(),
             "digest": self._plan["digest"],
@@ -271,14 +276,18 @@ class Preview:
 
 def _missing_permissions(table: _Table, counts: Counts, data: dict[str, Any]) -> Iterator[str]:
     assert table.rights is not None
-    for number, action, message in (
+    fields = set(map(table.field_name, data["reverted_columns"]))
+    for is_needed, action, message in (
         (counts.restore, "add", gettext("You cannot undo this, because you may not add %s.")),
-        (counts.revert, "change", gettext("You cannot undo this, because you may not change %s.")),
+        (
+            counts.revert or fields,
+            "change",
+            gettext("You cannot undo this, because you may not change %s."),
+        ),
         (counts.remove, "delete", gettext("You cannot undo this, because you may not delete %s.")),
     ):
-        if number and action not in table.rights.actions:
+        if is_needed and action not in table.rights.actions:
             yield message % table.noun.plural
-    fields = set(map(table.field_name, data["reverted_columns"]))
     if "change" in table.rights.actions and fields & table.rights.read_only:
         message = gettext("You cannot undo this, because you may not edit some fields of %s.")
         yield message % table.noun.plural

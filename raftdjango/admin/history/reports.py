@@ -13,9 +13,11 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
 from django.contrib.admin.models import CHANGE, LogEntry
+from django.contrib.auth import get_user_model
 from django.contrib.contenttypes.models import ContentType
 from django.db import DatabaseError
 from django.utils import translation
+from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext
 
 from raftdjango.admin.history.jobs import Stage
@@ -50,6 +52,7 @@ SAMPLE_BYTES_MAX = 500_000
 TEXT_LENGTH_MAX = 300
 CONTEXT_LENGTH = 60
 """How much of a long text is kept before its first changed character."""
+PRIVILEGE_COLUMNS = ("is_staff", "is_superuser")
 
 
 def preview(job: Job) -> None:
@@ -62,7 +65,7 @@ def undo(job: Job, *, user: Any, skip_conflicts: bool, empties_cache: bool) -> N
     """Undo a job's change, if that writes exactly what the job's preview has shown."""
     with _reporting_errors(job), _plan(job) as plan:
         # The user's permissions were checked against the preview.
-        if plan.digest != job.report["preview"]["digest"]:
+        if _keyed_digest(plan) != job.report["preview"]["digest"]:
             job.finish(Stage.PREVIEWED, preview=_describe_plan(plan), has_changed=True)
             return
         outcome = gettext("The undo did not finish.")
@@ -128,6 +131,8 @@ def _log(user: Any, change_id: str, outcome: str) -> None:
 def _describe_change(change: Change) -> dict[str, Any]:
     return {
         "time_ms": change.time_ms,
+        "duration_s": (change.last_time_ms - change.time_ms) / 1000,
+        "commit_count": change.commit_count,
         "kind": change.kind,
         "user": change.origin.user if change.origin else "",
         "origin": describe_origin(change),
@@ -136,13 +141,18 @@ def _describe_change(change: Change) -> dict[str, Any]:
     }
 
 
+def _keyed_digest(plan: UndoPlan) -> str:
+    """Return a digest for the form. A plain one would let a user test guesses of hidden values."""
+    return salted_hmac(__name__, plan.digest, algorithm="sha256").hexdigest()
+
+
 def _describe_plan(plan: UndoPlan) -> dict[str, Any]:
     names = TableNames()
     tables = {key: _TableSample(SAMPLE_BYTES_MAX // len(plan.counts)) for key in plan.counts}
     for row in plan.rows():
         tables[row.id.alias, row.id.table].add(row, names)
     return {
-        "digest": plan.digest,
+        "digest": _keyed_digest(plan),
         "has_cache": is_cache_in_use(),
         "notes": undo_notes(plan),
         "conflicts": [
@@ -163,7 +173,7 @@ def _describe_plan(plan: UndoPlan) -> dict[str, Any]:
 
 
 class _TableSample:
-    """Collects the first rows of a table, and the columns that the undo reverts in any row."""
+    """Collects the first rows of a table, and the columns that the user must be able to edit."""
 
     def __init__(self, bytes_max: int) -> None:
         self.rows: list[dict[str, Any]] = []
@@ -173,9 +183,18 @@ class _TableSample:
     def add(self, row: Row, names: TableNames) -> None:
         if row.action is Action.REVERT and not row.conflict:
             self.reverted_columns.update(row.before or ())
+        elif row.before and not row.conflict and names.model(row.id.table) in _user_models():
+            # Bringing back an account grants its privileges again.
+            self.reverted_columns.update(filter(row.before.get, PRIVILEGE_COLUMNS))
         if len(self.rows) < SAMPLE_ROWS_MAX and self._free_bytes > 0:
             self.rows.append(_describe_row(row, names))
             self._free_bytes -= len(json.dumps(self.rows[-1]))
+
+
+def _user_models() -> list[Any]:
+    """Return the models whose tables have the columns of a user."""
+    model = get_user_model()
+    return [model, *model._meta.get_parent_list()]
 
 
 def _describe_row(row: Row, names: TableNames) -> dict[str, Any]:

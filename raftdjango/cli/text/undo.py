@@ -15,7 +15,7 @@ from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.tables import format_number, format_table
 from raftdjango.ops.text.times import format_time
 from raftdjango.ops.undo.conflicts import describe_conflict, name_row
-from raftdjango.ops.undo.display import format_value, is_secret
+from raftdjango.ops.undo.display import LONG_CHANGE_S, format_value, is_secret
 from raftdjango.ops.undo.notes import undo_notes
 from raftdjango.ops.undo.rows import Action, Reason
 
@@ -34,7 +34,6 @@ ADVICE_SHOWN_MAX = 5
 EXAMPLES_MAX = 8
 EXAMPLES_PER_TABLE = 2
 COLUMNS_SHOWN_MAX = 5
-LONG_CHANGE_S = 10
 LINES_PER_MESSAGE = 500
 """Each message to the operator's computer has a cost, and a list of conflicts can be very long."""
 

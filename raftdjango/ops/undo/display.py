@@ -14,6 +14,8 @@ from django.utils.translation import gettext, ngettext
 
 from raftdjango.sql.raw_text import RawText
 
+LONG_CHANGE_S = 10
+"""The duration from which a preview points out that a change has several commits."""
 _SECRET_NAME = re.compile(
     r"passw(or)?d|passphrase|secret|token|(api|private|session)_?key|session_data|(^|_)t?otp(_|$)",
     re.IGNORECASE,

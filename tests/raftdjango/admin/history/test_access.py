@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from django import forms
 from django.contrib import admin
 from django.contrib.auth.admin import UserAdmin
 from django.contrib.auth.models import Group, Permission, User
@@ -123,6 +124,58 @@ def test_columns_follow_the_form_and_the_list():
     assert editor.rights("default", User.groups.through) is None
 
 
+class DisablesInGetForm(UserAdmin):
+    def get_form(self, request, obj=None, **kwargs):
+        form = super().get_form(request, obj, **kwargs)
+        form.base_fields["groups"].disabled = True
+        return form
+
+
+class DisablesForOneself(UserAdmin):
+    def get_form(self, request, obj=None, **kwargs):
+        form = super().get_form(request, obj, **kwargs)
+        form.base_fields["groups"].disabled = obj == request.user
+        return form
+
+
+class DisablesInTheForm(UserAdmin):
+    class Form(UserAdmin.form):
+        def __init__(self, *args, **kwargs):
+            super().__init__(*args, **kwargs)
+            self.fields["groups"].disabled = True
+
+    form = Form
+
+
+class LimitsTheChoices(UserAdmin):
+    def formfield_for_manytomany(self, db_field, request, **kwargs):
+        if db_field.name == "groups":
+            kwargs["queryset"] = Group.objects.exclude(name="Owners")
+        return super().formfield_for_manytomany(db_field, request, **kwargs)
+
+
+@pytest.mark.parametrize(
+    "model_admin",
+    [UserAdmin, DisablesInGetForm, DisablesForOneself, DisablesInTheForm, LimitsTheChoices],
+)
+def test_a_field_that_the_form_restricts_is_read_only(model_admin):
+    rights = access(*ALL_OF_USERS, admins={User: model_admin}).rights("default", User)
+    assert rights.shows("groups")
+    assert ("groups" in rights.read_only) == (model_admin is not UserAdmin)
+
+
+def test_the_value_of_a_password_input_is_hidden():
+    class WriteOnly(admin.ModelAdmin):
+        class Form(forms.ModelForm):
+            name = forms.CharField(widget=forms.PasswordInput)
+
+        form = Form
+
+    assert (
+        not access("change_group", admins={Group: WriteOnly}).rights("default", Group).shows("name")
+    )
+
+
 def test_a_form_that_depends_on_the_object_shows_no_column():
     class HidesEmailOfStaff(admin.ModelAdmin):
         list_display = ("username",)
@@ -172,6 +225,11 @@ def test_an_inline_shows_no_more_than_its_parent(parent, shown):
     rights = editor.rights("default", Permission)
     assert (rights and rights.shown) == shown
     assert not (rights and rights.actions), "The parent's form is read-only."
+
+
+def test_an_inline_has_its_own_editable_fields():
+    editor = access("change_contenttype", "change_permission", admins={ContentType: WithInline})
+    assert editor.rights("default", Permission).read_only & {"name", "codename"} == {"codename"}
 
 
 def test_only_a_superuser_sees_tables_without_a_model():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 import re
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -26,8 +27,10 @@ from raftdjango.entries.origins import OriginKind
 from raftdjango.models import UndoJob
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history import finding
+from raftdjango.ops.history.changes import ChangeId
 from raftdjango.ops.undo import applying, plan
 from tests.raftdjango.admin.history.threads import join_jobs
+from tests.raftdjango.ops.undo import site as recording
 from tests.raftdjango.ops.undo.site import Recorder
 
 pytestmark = [
@@ -257,6 +260,38 @@ def test_an_undo_cannot_set_a_read_only_field(site, monkeypatch):
     assert "you may not edit some fields of users" in editor.preview(site.last)
     editor.confirm()
     assert editor.response.status_code == 403
+
+
+@pytest.mark.parametrize(
+    ("codename", "read_only"), [("change_user", ["is_superuser"]), ("view_user", [])]
+)
+def test_an_undo_cannot_bring_back_privileges_that_the_user_may_not_grant(
+    site, monkeypatch, codename, read_only
+):
+    monkeypatch.setattr(admin.site.get_model_admin(User), "readonly_fields", read_only)
+    editor = site.staff(*UNDO, "add_user", codename)
+    for is_superuser in (False, True):
+        user = User.objects.create(username=str(is_superuser), is_superuser=is_superuser)
+        with site.request():
+            user.delete()
+        editor.preview(site.last)
+        editor.confirm()
+        assert User.objects.filter(username=user.username).exists() != is_superuser
+
+
+def test_the_form_does_not_let_a_user_test_guesses_of_hidden_values(boss, renamed):
+    boss.preview(renamed)
+    with plan.plan_undo([finding.find_change(ChangeId("default", renamed))]) as undo:
+        assert undo.digest not in boss.response.content.decode()
+
+
+def test_a_preview_says_if_a_change_is_more_than_one_moment(site, boss, renamed, monkeypatch):
+    assert "separate saves" not in boss.preview(renamed)
+    with site.request():
+        Group.objects.create(name="first")
+        monkeypatch.setattr(recording, "_now_ms", lambda: time.time_ns() // 10**6 + 3_600_000)
+        Group.objects.create(name="an hour later")
+    assert "2 separate saves over 1 h" in boss.preview(site.last)
 
 
 def test_an_undo_needs_a_csrf_token_and_its_own_preview(site, boss, renamed):

@@ -40,6 +40,9 @@ _FIXED_TABLES = frozenset(
     {
         "django_session",
         "django_admin_log",
+        "wagtailcore_pagelogentry",
+        "wagtailcore_modellogentry",
+        "wagtailsearch_indexentry_fts",  # Triggers copy the index entries to this virtual table.
         "raft_undo_job",
         MIGRATIONS_TABLE,
         KEYS_TABLE,  # Processes cache a key's shard forever, and later rows depend on it.

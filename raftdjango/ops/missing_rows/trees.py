@@ -15,6 +15,8 @@ from raftdjango.sql.schema import fold_case
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+_WAGTAIL_PAGES = ("wagtail.models.pages.AbstractPage", "wagtail.models.AbstractPage")
+
 
 class Tree(NamedTuple):
     """A table that stores trees, either as materialized paths or as nested sets."""
@@ -28,6 +30,10 @@ class Tree(NamedTuple):
     """The column that tells to which tree a node belongs: the path, or the tree id."""
     step_length: int
     """The number of characters for each level of a materialized path, or 0 for nested sets."""
+    counters: tuple[str, ...] = ()
+    """The columns that only count a node's children, so that writes to them add up."""
+    has_wagtail_urls: bool = False
+    """Whether the nodes are Wagtail's pages, which store their URLs in `url_path`."""
 
     @property
     def has_nested_sets(self) -> bool:
@@ -48,7 +54,12 @@ def find_trees() -> dict[str, Tree]:
 def _tree_of(model: Any) -> Tree | None:
     bases = {f"{base.__module__}.{base.__name__}" for base in model.__mro__}
     if "treebeard.mp_tree.MP_Node" in bases:
-        return _build_tree(model, "path", ["depth", "numchild"], model.steplen)
+        tree = _build_tree(model, "path", ["depth", "numchild"], model.steplen)
+        return tree and tree._replace(
+            # In a sorted tree, a later sibling also decides where a returning node belongs.
+            counters=() if model.node_order_by else ("numchild",),
+            has_wagtail_urls=not bases.isdisjoint(_WAGTAIL_PAGES),
+        )
     if "treebeard.ns_tree.NS_Node" in bases:
         return _build_tree(model, "tree_id", ["lft", "rgt", "depth"])
     if "mptt.models.MPTTModel" in bases:

@@ -42,6 +42,7 @@ class Collector:
         self._rules = RowRules(
             self._log.table.key_names,
             writes.auto_now.get(table, ()),
+            writes.counters(table),
             lambda index: self._journal.commit(index).named.get(table, ()),
         )
 
@@ -112,8 +113,9 @@ class Collector:
         if self._table in self._journal.migrated:
             return
         member = None
+        columns = (*tree.columns, "url_path") if tree.has_wagtail_urls else tree.columns
         for item in self._store.items(self._journal.alias, self._table):
-            if item.alters(tree.columns):
+            if item.alters(columns):
                 self._store.join_group(item.number, self._journal.alias, self._table)
                 member = member or item
         if member and (commit := self._find_later_rearrangement(tree)):

@@ -6,6 +6,9 @@ change altered therefore return together or not at all.
 
 A later write may also adopt a value without changing it. That is assumed if the write named the
 column but not all columns, or if it saved the row without changing anything.
+
+The number of a tree node's children is an exception, because nobody chooses it. The undo subtracts
+what the change has added, or else any new page would prevent the return of a deleted sibling.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ class RowRules(NamedTuple):
 
     key_names: tuple[str, ...]
     auto_now: Collection[str]
+    counters: Collection[str]
     named_in: Callable[[int], Collection[str]]
     """Returns the case-folded columns of this table that a commit has set by name."""
 
@@ -92,9 +96,14 @@ class RowRules(NamedTuple):
         # The change may have overwritten someone else's value with the one that it began with.
         is_interleaved = bool(others) and others[0].commit < own[-1].commit
         guarded = altered | _updated_columns(own) if is_interleaved else altered
-        obstacle = (
-            self._find_obstacle(others, guarded) if guarded.difference(self.auto_now) else None
-        )
+        counters = set() if is_interleaved else altered.intersection(self.counters)
+        obstacle = None
+        if guarded.difference(self.auto_now):
+            obstacle = self._find_obstacle(others, guarded - counters)
+        if now and not obstacle:
+            for name in counters:
+                before[name] += now[name] - after[name]
+                after[name] = now[name]
         touched = {name for write in others for name in write.new}
         columns = [
             name
@@ -104,13 +113,7 @@ class RowRules(NamedTuple):
         ]
         if not columns:
             return None
-        return Effect(
-            Action.REVERT,
-            {name: before[name] for name in columns},
-            {name: after[name] for name in columns},
-            own,
-            obstacle,
-        )
+        return Effect(Action.REVERT, _pick(before, columns), _pick(after, columns), own, obstacle)
 
     def _find_obstacle(self, others: list[Write], columns: Iterable[str]) -> Obstacle | None:
         """Return the latest obstacle, because later changes must be undone in reverse order."""
@@ -139,6 +142,10 @@ class RowRules(NamedTuple):
             if adopted := [name for name in columns if is_plain_save or fold_case(name) in named]:
                 return Obstacle(Reason.SAVED_AGAIN, commit, tuple(adopted))
         return None
+
+
+def _pick(values: Values, columns: Iterable[str]) -> Values:
+    return {name: values[name] for name in columns}
 
 
 def _is_own_change(write: Write) -> bool:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from django.utils.translation import gettext
 
 from raftdjango.ops.missing_rows.templates import write_command
+from raftdjango.ops.undo.page_urls import find_url_conflicts
 from raftdjango.ops.undo.rows import Action, Conflict, Reason, RowId
 from raftdjango.ops.undo.writes import equal_sql, placeholders
 from raftdjango.sql.quoting import quote
@@ -59,11 +60,18 @@ class Trial:
                     else:
                         self._leave(item, error)
             self._retrace(blocked)
+            if not self._has_failed:
+                self._check_page_urls()
         except _RolledBack:
             pass
         finally:
             self._copy.rollback()
         return not self._has_failed
+
+    def _check_page_urls(self) -> None:
+        for number, conflict in find_url_conflicts(self._writes, self._store):
+            self._has_failed = True
+            self._store.leave(number, conflict)
 
     def _retrace(self, numbers: list[int]) -> None:
         """Take back each single write of the change to the blocked rows, from last to first."""

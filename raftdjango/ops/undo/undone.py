@@ -13,6 +13,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from raftdjango.ops.history.changes import ChangeId
+from raftdjango.ops.missing_rows.trees import find_trees
 from raftdjango.ops.undo.writes import Kind, is_same
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ class EffectiveWrites:
     def __init__(self, journal: Journal, auto_now: Mapping[str, Collection[str]]) -> None:
         self.journal = journal
         self.auto_now = auto_now
+        self.trees = find_trees()
         self._undos_by_origin: dict[bytes, list[Undo]] = defaultdict(list)
         self._undone_origins: set[bytes] = set()
         for undo in reversed(journal.undos.values()):
@@ -38,6 +40,10 @@ class EffectiveWrites:
             if undo.origin_id not in self._undone_origins:
                 self._undone_origins.update(undo.undoes)
         self._ranks = _rank(list(journal.undos.values()))
+
+    def counters(self, table: str) -> Collection[str]:
+        """Return the columns from which an undo subtracts what the change has added."""
+        return self.trees[table].counters if table in self.trees else ()
 
     def of_row(self, table: str, key: Key, since: int = 0) -> list[Write]:
         """Return the writes to a row that count, from a commit onward."""
@@ -90,7 +96,8 @@ class EffectiveWrites:
                 for write in history
                 if origins.get(write.step) in undo.undoes and write.commit < undo.first_commit
             ]
-            if undone := _find_undone(candidates, writes, undo, self.auto_now.get(table, ())):
+            auto_now = self.auto_now.get(table, ())
+            if undone := _find_undone(candidates, writes, undo, auto_now, self.counters(table)):
                 for write in undone + writes:
                     del origins[write.step]
                 yield undone + writes
@@ -116,7 +123,11 @@ def _rank(undos: Sequence[Undo]) -> dict[Undo, int]:
 
 
 def _find_undone(
-    candidates: list[Write], writes: list[Write], undo: Undo, auto_now: Collection[str]
+    candidates: list[Write],
+    writes: list[Write],
+    undo: Undo,
+    auto_now: Collection[str],
+    counters: Collection[str],
 ) -> list[Write]:
     """Return the latest candidates that the undo's `writes` have taken back.
 
@@ -129,7 +140,7 @@ def _find_undone(
     position = len(history)
     for _, commit in groupby(reversed(history), lambda write: write.commit):
         for write in commit:
-            before.update(write.old)
+            before.update(write.old | _counts_without(write, before, counters))
             after = write.new | after
             position -= 1
         existed = history[position].kind is not Kind.INSERT
@@ -142,3 +153,12 @@ def _find_undone(
             if undo.is_partial:
                 break
     return candidates[start:]
+
+
+def _counts_without(write: Write, values: Values, counters: Collection[str]) -> Values:
+    """Subtract what a write has added to the counters, which others may have changed since."""
+    return {
+        name: values[name] - write.new[name] + write.old[name]
+        for name in counters
+        if name in values and name in write.old and name in write.new
+    }

@@ -22,6 +22,9 @@ from tests.system.undo_oracle.states import (
     references_of,
 )
 
+COUNTER = "numchild"
+"""The column from which an undo subtracts what the change has added."""
+
 
 class Effect:
     """The net effect of a change on one row, and the later writes to that row."""
@@ -46,6 +49,7 @@ class Effect:
             column: value for column, value in earlier.items() if value != latest[column]
         }
         """The earlier values of the columns that the change has altered."""
+        self._added_children = latest.get(COUNTER, 0) - earlier.get(COUNTER, 0)
         self.is_inserted = self.first is None
         self.is_deleted = self.last is None
 
@@ -60,6 +64,8 @@ class Effect:
         earlier = dict(self.earlier)
         if self.has_later_time:
             earlier.pop(AUTO_NOW, None)
+        if COUNTER in earlier and not self.is_deleted:
+            earlier[COUNTER] = row[COUNTER] - self._added_children
         return row | earlier
 
     @cached_property
@@ -97,6 +103,8 @@ class Effect:
             for column in self.earlier.keys() - {AUTO_NOW}
             if self.since[column].second < write.second
         }
+        if write.second > self.writes[-1].second and not self.is_deleted:
+            columns.discard(COUNTER)
         named = write.altered(self.id) | write.assigned.get(self.id, set())
         return bool(columns & named or (columns and write.confirms(self.id)))
 

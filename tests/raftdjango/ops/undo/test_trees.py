@@ -92,6 +92,37 @@ def test_a_path_returns_despite_changes_elsewhere_in_its_tree(site, pages):
     assert site.undo(mistake) == Counts(restore=1, revert=1)
 
 
+def test_a_later_sibling_is_counted_and_causes_no_conflict(site, m, pages):
+    mistake = site.run(pages["public"].delete)
+    addition = site.run(lambda: pages.add("root", "new"))
+    assert site.undo(mistake) == Counts(restore=3, revert=1)
+    undoing = site.last
+    assert pages["root"].numchild == 3
+    assert site.undo(mistake).writes == 0
+    site.undo(addition)
+    assert pages["root"].numchild == 2
+    site.undo(undoing)
+    assert pages["root"].numchild == 1
+    site.undo(mistake)
+    assert [node.name for node in pages.nodes.filter(depth=2)] == ["public", "members"]
+    assert not any(m.Page.objects.find_problems())
+
+
+def test_a_move_is_undone_although_both_parents_have_new_children(site, m, pages):
+    mistake = site.run(lambda: pages.move("public 1", "last-child", "members"))
+    site.run(lambda: pages.add("public", "new"), lambda: pages.add("members", "newer"))
+    site.undo(mistake)
+    assert pages["public 1"].path.startswith(pages["public"].path)
+    assert not any(m.Page.objects.find_problems())
+
+
+def test_a_later_sibling_is_a_conflict_if_the_tree_is_sorted(site, m):
+    tree = Tree(m.SortedPage)
+    mistake = site.run(tree["members"].delete)
+    site.run(lambda: tree.add("root", "zoo"))
+    assert site.undo(mistake, skip=True).writes == 0
+
+
 def test_a_node_that_is_already_gone_keeps_the_count_of_children_right(site, pages):
     mistake = site.run(lambda: pages.add("public", "new"), lambda: pages["public 1"].delete())
     site.run(pages["new"].delete)

@@ -78,5 +78,20 @@ class Page(Base, MP_Node):
     name = models.TextField()
 
 
+class WagtailPage(Base, MP_Node):
+    """Has the columns from which Wagtail builds a page's URL."""
+
+    slug = models.SlugField()
+    url_path = models.TextField()
+
+
+WagtailPage.__bases__ += (type("AbstractPage", (), {"__module__": "wagtail.models.pages"}),)
+
+
+class SortedPage(Base, MP_Node):
+    name = models.TextField()
+    node_order_by = ("name",)
+
+
 class Category(Base, NS_Node):
     name = models.TextField()

@@ -69,6 +69,9 @@ class Dependencies:
             for reference, columns in outgoing.of(item.target):
                 if item.alters(columns):
                     self._check_parent(item, reference, columns)
+        self._check_incoming(alias, table)
+
+    def _check_incoming(self, alias: str, table: str) -> None:
         for reference in self._incoming[alias, table]:
             if reference.link.is_enforced or reference.link.child not in self._never_undone:
                 self._check_children(reference)

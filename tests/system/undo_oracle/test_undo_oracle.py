@@ -8,14 +8,20 @@ from tests.system.undo_oracle.runner import Oracle
 
 pytestmark = pytest.mark.cluster
 
-SEEDS_PER_TEST = 6
+SEEDS = [
+    # Each of these has exposed a bug. A change to the workload gives them different requests.
+    pytest.param([3, 10, 12, 19, 29, 34, 50, 69], id="known"),
+    *(
+        pytest.param(range(first, first + 24), id=f"from {first}", marks=pytest.mark.slow)
+        for first in (100, 124, 200)
+    ),
+]
 
 
-@pytest.mark.sampled(every=10)
-@pytest.mark.parametrize("first_seed", range(0, 10 * SEEDS_PER_TEST, SEEDS_PER_TEST))
-def test_undo_follows_the_rules(tmp_path, first_seed):
+@pytest.mark.parametrize("seeds", SEEDS)
+def test_undo_follows_the_rules(tmp_path, seeds):
     with closing(Oracle(tmp_path)) as oracle:
-        for seed in range(first_seed, first_seed + SEEDS_PER_TEST):
+        for seed in seeds:
             fault = oracle.check(oracle.stock.generate(seed))
             command = f"python -m tests.system.undo_oracle --seed {seed} --count 1 --reduce"
             assert fault is None, f"{fault}\nTo find a smaller case, run: {command}"

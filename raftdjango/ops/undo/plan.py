@@ -77,7 +77,7 @@ def plan_undo(
     """
     for change in changes:
         if change.kind is not ChangeKind.WRITE:
-            raise not_undoable(change.id)
+            raise not_undoable(change.id, is_alone=change.commit_count == 1)
     with scratch_directory() as directory, ExitStack() as resources:
         with _reporting_scratch_errors(directory):
             plan = UndoPlan(changes, models, directory, resources)

@@ -68,7 +68,7 @@ class Scope:
         body = command.body if command else None
         # A request may create tables, for example when it stores the site's first upload.
         if not isinstance(body, WriteSet) or body.fence or statement_effects(body).altered:
-            raise not_undoable(ChangeId(self.alias, entry.index))
+            raise not_undoable(ChangeId(self.alias, entry.index), is_alone=len(self.commits) == 1)
         effects = statement_effects(body)
         tables = (row_tables(body) | effects.written) - self._never_undone
         self._statement_tables |= effects.written & tables
@@ -108,18 +108,21 @@ class Scope:
         return written, dict(columns)
 
 
-def not_undoable(commit: ChangeId) -> OperationAborted:
+def not_undoable(commit: ChangeId, *, is_alone: bool) -> OperationAborted:
     """Return the error for an attempt to undo a migration or a restore."""
     restore = instruction("restore", commit.index - 1, "--database", commit.alias)
-    return OperationAborted(
-        gettext(
-            "Nothing was changed. Commit %(id)s is a migration or a restore, which cannot be "
-            "undone row by row. To reverse a migration, run migrate with the name of the previous "
-            "one. To return the whole database to its earlier state and lose all later writes, "
-            "%(restore)s."
-        )
-        % {"id": commit, "restore": restore}
-    )
+    message = gettext(
+        "Nothing was changed. Commit %(id)s is a migration or a restore, which cannot be "
+        "undone row by row. To reverse a migration, run migrate with the name of the previous "
+        "one. To return the whole database to its earlier state and lose all later writes, "
+        "%(restore)s."
+    ) % {"id": commit, "restore": restore}
+    if is_alone:
+        return OperationAborted(message)
+    others = gettext(
+        "To undo other commits of the same change, %(listing)s, and pass their range to --commits."
+    ) % {"listing": instruction("history", "--change", commit)}
+    return OperationAborted(f"{message} {others}")
 
 
 def _index_before(timeline: Timeline, time_ms: int) -> int:

@@ -130,6 +130,14 @@ def test_a_migration_is_not_undone(site):
             site.undo(replace(altering, kind=kind))
 
 
+def test_the_other_commits_of_a_session_that_altered_a_table_can_be_selected(site):
+    session = site.sql("DELETE FROM desk_book", "ALTER TABLE desk_shelf ADD COLUMN note")
+    deletion, altering = session.commits["default"]
+    with pytest.raises(OperationAborted, match=f"history --change {altering}.*--commits"):
+        site.undo(session)
+    assert site.undo(replace(session, commits={"default": [deletion]})).restore == 2
+
+
 def test_a_later_restore_stops_the_undo(site):
     mistake = site.sql("DELETE FROM desk_book")
     site.sql("UPDATE desk_shelf SET size = 2")

@@ -6,7 +6,6 @@ from itertools import dropwhile
 from math import inf
 from typing import TYPE_CHECKING
 
-from raftdjango.ops.history.changes import ChangeId
 from raftdjango.ops.undo.net_effect import Obstacle, RowRules
 from raftdjango.ops.undo.rows import Action, Conflict, Reason, Row, RowId
 from raftdjango.ops.undo.writes import Kind
@@ -85,7 +84,7 @@ class Collector:
             self._leave(number, row.id, Obstacle(Reason.DELETED, None))
 
     def _leave(self, number: int, row: RowId, obstacle: Obstacle) -> None:
-        later = ChangeId(row.alias, obstacle.commit) if obstacle.commit else None
+        later = self._journal.change_id(obstacle.commit) if obstacle.commit else None
         self._store.leave(number, Conflict(row, obstacle.reason, obstacle.columns, later=later))
 
     def _follow_key_changes(self, number: int, own: list[Write]) -> Obstacle | None:

@@ -11,7 +11,6 @@ from functools import cached_property
 from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.ops.history.changes import ChangeId
 from raftdjango.ops.undo.rows import Action, Reason, RowId
 from raftdjango.ops.undo.writes import Kind, equal_sql, placeholders
 from raftdjango.sql.quoting import quote
@@ -21,6 +20,7 @@ if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterable, Iterator, Sequence
 
+    from raftdjango.ops.history.changes import ChangeId
     from raftdjango.ops.undo.references import Reference
     from raftdjango.ops.undo.rows import Key, Values
     from raftdjango.ops.undo.store import Item, Store
@@ -154,7 +154,7 @@ class Target:
 
     def _later(self, writes: Iterable[Write | None]) -> ChangeId | None:
         commits = [write.commit for write in writes if write and not write.is_own]
-        return ChangeId(self._journal.alias, max(commits)) if commits else None
+        return self._journal.change_id(max(commits)) if commits else None
 
     def _losses(self, value: Key, since: int) -> Iterator[Write]:
         assert self._log

@@ -21,6 +21,7 @@ from raftdjango.applier import open_database
 from raftdjango.applier.database import OPEN_TIMEOUT_S
 from raftdjango.archive import ArchiveError
 from raftdjango.entries import Restore, Statement, Update, WriteSet
+from raftdjango.entries.origins import read_origin
 from raftdjango.entries.packed import has_operation
 from raftdjango.fileio.modes import create_private
 from raftdjango.messages.advice import instruction
@@ -64,6 +65,7 @@ BATCH_ENTRIES_MAX = 250
 _SCHEMA = f"""
 CREATE TABLE journal.{PREFIX}_commits (log_index INTEGER PRIMARY KEY, time_ms, origin_id, named);
 CREATE INDEX journal.{PREFIX}_times ON {PREFIX}_commits (time_ms);
+CREATE TABLE journal.{PREFIX}_origins (origin_id PRIMARY KEY, first_index) WITHOUT ROWID;
 CREATE TABLE journal.{PREFIX}_contents (content text PRIMARY KEY);
 CREATE TABLE journal.{PREFIX}_chunks (content text, start, data, PRIMARY KEY (content, start));
 """
@@ -174,6 +176,12 @@ class Journal:
         ((time_ms, origin_id, named),) = self.copy.execute(sql, (index,))
         return Commit(time_ms, origin_id, json.loads(named))
 
+    def change_id(self, commit: int) -> ChangeId:
+        """Return the id under which the history lists the change of a recorded commit."""
+        sql = f"SELECT first_index FROM {PREFIX}_origins WHERE origin_id = ?"
+        rows = self.copy.execute(sql, (self.commit(commit).origin_id,)).fetchall()
+        return ChangeId(self.alias, rows[0][0] if rows else commit)
+
     def watching(self, table: str, columns: Iterable[str]) -> WriteLog | None:
         """Return a table's log if it has all writes to these columns."""
         log = None if table in self.unwatched else self.logs.get(table)
@@ -263,6 +271,9 @@ class Journal:
         if undo and entry.index not in self._scope.commits:
             first = self.undos.get(undo.origin_id, undo).first_commit
             self.undos[undo.origin_id] = undo._replace(first_commit=first)
+        if read_origin(entry.command or b""):
+            sql = f"INSERT OR IGNORE INTO {PREFIX}_origins VALUES (?, ?)"
+            self.copy.execute(sql, (commit.origin_id, entry.index))
         if entry.index in self._recorded_commits:
             # An entry that comes straight from the raftnode has no time.
             self.copy.execute(

@@ -12,13 +12,13 @@ from collections import defaultdict
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from raftdjango.ops.history.changes import ChangeId
 from raftdjango.ops.missing_rows.trees import find_trees
 from raftdjango.ops.undo.writes import Kind, is_same
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
 
+    from raftdjango.ops.history.changes import ChangeId
     from raftdjango.ops.undo.commits import Undo
     from raftdjango.ops.undo.journal import Journal
     from raftdjango.ops.undo.rows import Key, Values
@@ -50,11 +50,11 @@ class EffectiveWrites:
         return self.filter(table, self.journal.logs[table].history(key), since)
 
     def last_writer(self, table: str, key: Key, columns: Collection[str]) -> ChangeId | None:
-        """Return the last commit of someone else that changed any of a row's columns, if known."""
+        """Return the last other change that has altered any of a row's columns, if known."""
         if self.journal.watching(table, columns):
             for write in reversed(self.of_row(table, key)):
                 if not write.is_own and not write.new.keys().isdisjoint(columns):
-                    return ChangeId(self.journal.alias, write.commit)
+                    return self.journal.change_id(write.commit)
         return None
 
     def is_unchanged(self, table: str, key: Key, columns: Collection[str], since: int) -> bool:

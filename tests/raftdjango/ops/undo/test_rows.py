@@ -62,6 +62,13 @@ def test_only_the_rows_that_the_request_deleted_return(site, m):
     assert list(tags.values_list("id", flat=True)) == list(range(3, 54))
 
 
+def test_a_conflict_names_the_later_change_as_the_history_does(site, m, tickets):
+    mistake = site.run(lambda: save(tickets, price=1600))
+    editor = site.run(m.Tag.objects.create, lambda: save(tickets, price=1700))
+    with plan_undo([mistake]) as plan:
+        assert [conflict.later for conflict in plan.conflicts()] == [editor.id]
+
+
 def test_1700_yen_never_become_1700_euros(site, tickets):
     mistake = site.run(lambda: save(tickets, price=1600, currency="JPY"))
     editor = site.run(lambda: save(tickets, price=1700))

@@ -144,6 +144,11 @@ class Trial:
             ).fetchall():
                 later = self._writes.last_writer(name, other, index.columns)
                 rival = RowId(alias, name, other)
+                tree = self._writes.trees.get(name)
+                if tree and index.columns == (tree.root_column,):
+                    conflict = conflict._replace(
+                        detail=gettext("its position in the tree is taken")
+                    )
                 return conflict._replace(columns=index.columns, other=rival, later=later)
         return conflict
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftdjango.ops.undo.plan import plan_undo
 from raftdjango.ops.undo.rows import Counts
 from tests.raftdjango.ops.undo.site import dump, uses_desk
 
@@ -71,6 +72,13 @@ def test_a_page_is_not_attached_to_the_page_that_has_taken_its_parents_path(site
     mistake = site.run(pages["members 2"].delete)
     site.run(lambda: pages.move("members", "left", "public"))
     assert [reason for *_, reason in site.conflicts(mistake)] == ["parent_replaced", "depends"]
+
+
+def test_a_taken_path_is_described_without_sql(site, pages):
+    mistake = site.run(pages["members 2"].delete)
+    site.run(lambda: pages.add("members", "new"))
+    with plan_undo([mistake]) as plan:
+        assert next(plan.conflicts()).detail == "its position in the tree is taken"
 
 
 def test_a_later_child_keeps_a_move_from_being_undone(site, tree):

@@ -73,7 +73,19 @@ class RowRules(NamedTuple):
             return Effect(Action.REMOVE, None, after, own, self._find_change(others, after))
         if own[-1].kind is Kind.DELETE:
             return Effect(Action.RESTORE, before, None, own, self._check_deleted(own, others, now))
-        return self._revert(before, after, own, others, now)
+        return self._guard_replacement(self._revert(before, after, own, others, now), others, after)
+
+    def _guard_replacement(
+        self, effect: Effect | None, others: list[Write], after: Values
+    ) -> Effect | None:
+        """Treat a row that took a deleted row's key as inserted: no later write may change it."""
+        if (
+            not effect
+            or effect.obstacle
+            or not any(write.kind is Kind.INSERT for write in effect.own)
+        ):
+            return effect
+        return effect._replace(obstacle=self._find_change(others, after))
 
     def _check_deleted(
         self, own: list[Write], others: list[Write], now: Values | None

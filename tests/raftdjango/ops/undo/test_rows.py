@@ -207,6 +207,14 @@ def test_a_changed_key_returns_only_if_the_row_is_as_it_was_left(site, m):
     assert sorted(teams.values_list("slug", flat=True)) == ["a", "b!!"]
 
 
+def test_a_later_write_to_a_replacement_is_not_merged_into_the_replaced_row(site, m):
+    teams = m.Team.objects
+    teams.create(slug="a", code="x", motto="old")
+    mistake = site.run(teams.all().delete, lambda: teams.create(slug="a", code="x", motto="new"))
+    site.run(lambda: teams.update(code="y"))
+    assert site.conflicts(mistake) == [("team", "a", "changed")]
+
+
 def test_an_inserted_row_whose_key_was_changed_is_a_conflict(site, m):
     mistake = site.run(lambda: m.Team.objects.create(slug="a"))
     site.run(lambda: m.Team.objects.update(slug="b"))

@@ -8,7 +8,7 @@ therefore apply to whole tables:
   queryset has no filter, and it grants the permission without looking at the object.
 * A column is visible if that `ModelAdmin` has it in its form or its list, and can be reverted if
   the form lets the user edit it and offers all its choices.
-* A model that is not in the admin needs the usual permissions, and has no hidden columns.
+* A model that is in no admin site needs the usual permissions, and has no hidden columns.
 * The rows of a many-to-many field count as that field.
 * A superuser is exempt from the limits on rows and from read-only fields, and is the only user who
   sees tables without a model.
@@ -19,6 +19,7 @@ from __future__ import annotations
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
+from django.contrib.admin.sites import all_sites
 from django.contrib.admin.utils import flatten_fieldsets
 from django.contrib.auth import get_permission_codename
 from django.forms import PasswordInput
@@ -90,7 +91,13 @@ class Access:
     def _admins(self) -> dict[Any, list[tuple[Any, ...]]]:
         """Each concrete model's `ModelAdmin`s, followed by its inlines with their parents."""
         registered = self._admin_site._registry.values()
-        admins: dict[Any, list[tuple[Any, ...]]] = {}
+        # Another site's `ModelAdmin` may hide rows, but it cannot be asked about this request.
+        admins: dict[Any, list[tuple[Any, ...]]] = {
+            model._meta.concrete_model: []
+            for site in all_sites
+            for other, other_admin in site._registry.items()
+            for model in (other, *[inline.model for inline in other_admin.inlines])
+        }
         for model_admin in registered:
             admins.setdefault(model_admin.opts.concrete_model, []).append((model_admin,))
         for parent in registered:

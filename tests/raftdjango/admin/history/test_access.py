@@ -19,6 +19,13 @@ pytestmark = [pytest.mark.extended, pytest.mark.django_db]
 ALL_OF_USERS = ("view_user", "add_user", "change_user", "delete_user")
 
 
+@pytest.fixture(autouse=True)
+def other_sites(monkeypatch):
+    sites = []
+    monkeypatch.setattr("raftdjango.admin.history.access.all_sites", sites)
+    return sites
+
+
 def access(*codenames: str, admins: dict[Any, Any], is_superuser: bool = False) -> Access:
     site = admin.AdminSite()
     for model, model_admin in admins.items():
@@ -34,6 +41,14 @@ def access(*codenames: str, admins: dict[Any, Any], is_superuser: bool = False) 
 class OwnRowOnly(admin.ModelAdmin):
     def get_queryset(self, request):
         return super().get_queryset(request).filter(pk=request.user.pk)
+
+
+def test_a_model_of_another_admin_site_is_visible_only_to_a_superuser(other_sites):
+    assert access(*ALL_OF_USERS, admins={}).rights("default", User)
+    other_sites.append(admin.AdminSite())
+    other_sites[0].register(User, OwnRowOnly)
+    assert access(*ALL_OF_USERS, admins={}).rights("default", User) is None
+    assert access(admins={}, is_superuser=True).rights("default", User)
 
 
 class NoRows(admin.ModelAdmin):

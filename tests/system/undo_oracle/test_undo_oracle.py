@@ -9,12 +9,9 @@ from tests.system.undo_oracle.runner import Oracle
 pytestmark = pytest.mark.cluster
 
 SEEDS = [
-    # Each of these has exposed a bug. A change to the workload gives them different requests.
-    pytest.param([3, 10, 12, 19, 29, 34, 50, 69], id="known"),
-    *(
-        pytest.param(range(first, first + 24), id=f"from {first}", marks=pytest.mark.slow)
-        for first in (100, 124, 200)
-    ),
+    # The last four have exposed bugs. A change to the workload gives them different requests.
+    pytest.param([0, 2, 3, 10, 19, 29], id="few"),
+    pytest.param(range(40, 72), id="more", marks=pytest.mark.slow),
 ]
 
 

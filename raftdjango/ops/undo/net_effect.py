@@ -105,27 +105,31 @@ class RowRules(NamedTuple):
         now: Values | None,
     ) -> Effect | None:
         altered = {name for name in before if not is_same(before[name], after[name])}
-        # The change may have overwritten someone else's value with the one that it began with.
-        is_interleaved = bool(others) and others[0].commit < own[-1].commit
-        guarded = altered | _updated_columns(own) if is_interleaved else altered
-        counters = set() if is_interleaved else altered.intersection(self.counters)
+        if others and others[0].commit < own[-1].commit:
+            # The change may have overwritten someone else's value with the one that it began with.
+            guarded = altered | _updated_columns(own)
+            counters = set()
+        else:
+            guarded = altered
+            counters = altered.intersection(self.counters)
         obstacle = None
         if guarded.difference(self.auto_now):
             obstacle = self._find_obstacle(others, guarded - counters)
         if now and not obstacle:
-            for name in counters:
-                before[name] += now[name] - after[name]
-                after[name] = now[name]
-        touched = {name for write in others for name in write.new}
-        columns = [
-            name
-            for name in before
-            if name in (guarded if obstacle else altered)
-            and (name not in self.auto_now or _is_unchanged(name, after, now, touched))
-        ]
+            _rebase_counters(counters, before, after, now)
+        columns = (guarded if obstacle else altered) - self._later_times(after, others, now)
         if not columns:
             return None
         return Effect(Action.REVERT, _pick(before, columns), _pick(after, columns), own, obstacle)
+
+    def _later_times(self, after: Values, others: list[Write], now: Values | None) -> set[str]:
+        """Return the `auto_now` columns that no longer have the change's value."""
+        touched = {name for write in others for name in write.new}
+        return {
+            name
+            for name in after
+            if name in self.auto_now and not _is_unchanged(name, after, now, touched)
+        }
 
     def _find_obstacle(self, others: list[Write], columns: Iterable[str]) -> Obstacle | None:
         """Return the latest obstacle, because later changes must be undone in reverse order."""
@@ -156,8 +160,15 @@ class RowRules(NamedTuple):
         return None
 
 
-def _pick(values: Values, columns: Iterable[str]) -> Values:
-    return {name: values[name] for name in columns}
+def _rebase_counters(counters: Iterable[str], before: Values, after: Values, now: Values) -> None:
+    """Add to `before` and `after` what later writes have added to the counters."""
+    for name in counters:
+        before[name] += now[name] - after[name]
+        after[name] = now[name]
+
+
+def _pick(values: Values, columns: Collection[str]) -> Values:
+    return {name: value for name, value in values.items() if name in columns}
 
 
 def _is_own_change(write: Write) -> bool:

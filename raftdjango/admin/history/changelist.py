@@ -119,15 +119,7 @@ class _VisibleTables:
     """The databases and the tables that a listing may search without revealing anything."""
 
     def __init__(self, access: Access) -> None:
-        hidden = never_undone_tables()
-        names = TableNames()
-        models = {
-            table: model
-            for model in apps.get_models(include_auto_created=True)
-            if model._meta.app_label != "raftdjango"
-            and names.model(model._meta.db_table) is model
-            and (table := fold_case(model._meta.db_table)) not in hidden
-        }
+        models = _listed_models()
         self.aliases = [
             alias
             for alias in archived_aliases()
@@ -191,3 +183,16 @@ def _period(day: date | None) -> dict[str, Any]:
     start = datetime.combine(day, time.min, timezone.get_current_timezone())
     end = start + timedelta(days=1)
     return {"since": start.isoformat(), "until": None if day == _today() else end.isoformat()}
+
+
+def _listed_models() -> dict[str, type[Model]]:
+    """Return the models whose changes the list can show, by case-folded table."""
+    hidden = never_undone_tables()
+    names = TableNames()
+    return {
+        table: model
+        for model in apps.get_models(include_auto_created=True)
+        if model._meta.app_label != "raftdjango"
+        and names.model(model._meta.db_table) is model
+        and (table := fold_case(model._meta.db_table)) not in hidden
+    }

@@ -20,7 +20,7 @@ from raftdjango.sql.values import size_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from raftdjango.entries import Operation
+    from raftdjango.entries import Operation, Table
     from raftdjango.entries.origins import Assigned
 
 
@@ -155,10 +155,7 @@ class StatementHistory:
         """Return the value of `Origin.assigned` for the write-set with these operations."""
         if not self.assignments:
             return ()
-        if type(operations) is PackedOperations:
-            tables = {table.name: table for table in operations.tables}
-        else:
-            tables = {item.table.name: item.table for item in operations if type(item) is Update}
+        tables = _updated_tables(operations)
         assigned: list[tuple[str, str]] = []
         saved_tables = []
         for name, columns in self.assignments:
@@ -243,3 +240,10 @@ class StatementHistory:
     def _recent_positions(self) -> range:
         """Return the positions of the last few steps, newest first."""
         return range(len(self.steps))[::-1][:SEARCHED_STEPS_MAX]
+
+
+def _updated_tables(operations: Sequence[Operation]) -> dict[str, Table]:
+    """Return at least the tables that have an `Update`, by name."""
+    if type(operations) is PackedOperations:
+        return {table.name: table for table in operations.tables}
+    return {item.table.name: item.table for item in operations if type(item) is Update}

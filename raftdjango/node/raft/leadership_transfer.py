@@ -144,9 +144,13 @@ def balance_leaders(groups: Collection[LeadershipTransfer]) -> None:
         if group.state.role is Role.LEADER and group.state.role_age_ms > LEADER_AGE_MS_MIN
     ]
     movable_groups = [group for group in led_groups if not group.is_chosen]
-    if len(led_groups) < 2 or not movable_groups:
-        return
-    group = movable_groups[-1]
+    if len(led_groups) >= 2 and movable_groups:
+        _hand_over_if_unbalanced(movable_groups[-1], groups)
+
+
+def _hand_over_if_unbalanced(
+    group: LeadershipTransfer, groups: Collection[LeadershipTransfer]
+) -> None:
     group_count_by_leader = Counter(
         member_name(other.state.leader) for other in groups if other.state.leader
     )

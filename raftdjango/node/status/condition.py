@@ -76,12 +76,16 @@ def evaluate_condition(
         state = MemberState.BEHIND if is_behind and not is_stuck else MemberState.UP
         return Condition(state, list(warnings))
 
-    is_being_repaired = has_diverged and reason.kind is ProblemKind.RESYNCING
-    is_diverged = is_being_repaired or reason.severity is Severity.DIVERGED
-    state = MemberState.DIFFERS if is_diverged else MemberState.NOT_READY
+    state = _unready_state(reason, has_diverged=has_diverged)
     problems = [warning for warning in warnings if warning.kind.row.superseded_by != reason.code]
     # Leave `NO_LEADER` to `summary.py`, which can distinguish a cluster that has no leader from a
     # node that cannot reach the leader.
     if reason.kind is not ProblemKind.NO_LEADER:
         problems.insert(0, reason)
     return Condition(state, problems)
+
+
+def _unready_state(reason: Problem, *, has_diverged: bool) -> MemberState:
+    is_being_repaired = has_diverged and reason.kind is ProblemKind.RESYNCING
+    is_diverged = is_being_repaired or reason.severity is Severity.DIVERGED
+    return MemberState.DIFFERS if is_diverged else MemberState.NOT_READY

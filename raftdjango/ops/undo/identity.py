@@ -117,6 +117,11 @@ class Target:
         loss = next(self._losses(value, since), None)
         if not givers:
             return self._check_holder(value, since, loss, is_enforced=is_enforced)
+        return self._check_givers(givers, since, loss)
+
+    def _check_givers(
+        self, givers: Sequence[Item], since: int, loss: Write | None
+    ) -> Item | Problem:
         giver = next((item for item in givers if loss and loss.key == item.row.id.key), givers[0])
         key = giver.row.id.key
         is_same_row = not loss or loss.is_own or loss.key == key
@@ -131,17 +136,22 @@ class Target:
         holder = self._holder(value)
         item = self._store.find(self._id(holder)) if holder else None
         if holder and not (item and self._is_affected(item)):
-            # The writes of the change cancel out, or else the row would be affected.
-            changes = [write for write in self._changes(holder, since) if not write.is_own]
-            if (not loss or loss.key == holder) and self._is_continuous(changes, loss):
-                return None
-            return self._replaced(holder, [loss, *changes])
+            return self._check_unaffected_holder(holder, since, loss)
         if loss:
             return Problem(Reason.PARENT_GONE, self._id(loss.key), self._later([loss]))
         if holder or is_enforced:
             return Problem(Reason.PARENT_GONE, self._id(holder or value))
         self.has_dangling_references = True  # The reference had no parent before either.
         return None
+
+    def _check_unaffected_holder(
+        self, holder: Key, since: int, loss: Write | None
+    ) -> Problem | None:
+        # The writes of the change cancel out, or else the row would be affected.
+        changes = [write for write in self._changes(holder, since) if not write.is_own]
+        if (not loss or loss.key == holder) and self._is_continuous(changes, loss):
+            return None
+        return self._replaced(holder, [loss, *changes])
 
     def _is_continuous(self, changes: Sequence[Write], loss: Write | None) -> bool:
         """Return whether a row had the value before its `changes`, and has not been replaced."""

@@ -301,7 +301,7 @@ class Journal:
         fingerprints = {table: self._fingerprint(log) for table, log in logs.items()}
         self._replay.apply([entry])
         is_own = entry.index in self._scope.commits
-        if not is_own and (write_set.fence or created or altered):
+        if not is_own and any((write_set.fence, created, altered)):
             self.migrated |= written | row_tables(write_set)
         for table, log in logs.items():
             if self._fingerprint(log) == fingerprints[table]:
@@ -309,12 +309,13 @@ class Journal:
             else:
                 self._stop_watching(table, entry.index)
         if has_operation(write_set, Statement):
-            for table in self._watch_new_tables():
-                # The commit that created a table may also have filled it.
-                self._replay.connection.execute(
-                    self.logs[table].backfill_sql(), (entry.index, is_own)
-                )
-                self._recorded_commits.add(entry.index)
+            self._record_new_tables(entry.index, is_own=is_own)
+
+    def _record_new_tables(self, index: int, *, is_own: bool) -> None:
+        """Watch the tables that a commit has created, which it may also have filled."""
+        for table in self._watch_new_tables():
+            self._replay.connection.execute(self.logs[table].backfill_sql(), (index, is_own))
+            self._recorded_commits.add(index)
 
     def _fingerprint(self, log: WriteLog) -> object:
         """Return a value that changes if a migration affects what a log describes."""

@@ -50,9 +50,16 @@ def _names(rows: Iterable[Values | None], field: Any) -> set[str]:
     return {str(name) for name in names if name and name != field.default}
 
 
+def _file_names(plan: UndoPlan, table: str, field: Any) -> tuple[set[str], set[str]]:
+    """Return the names that the written rows had before the change, and after it."""
+    return (
+        _names((row.before for row in plan.rows(table) if not row.conflict), field),
+        _names((row.after for row in plan.rows(table) if not row.conflict), field),
+    )
+
+
 def _file_notes(plan: UndoPlan, table: str, field: Any) -> Iterator[str]:
-    returning = _names((row.before for row in plan.rows(table) if not row.conflict), field)
-    leaving = _names((row.after for row in plan.rows(table) if not row.conflict), field)
+    returning, leaving = _file_names(plan, table, field)
     leaving_names = sorted(leaving - returning)
     label = f"{field.model._meta.label}.{field.name}"
     times = {name: plan.outside_files.time_ms(field, name) for name in sorted(returning - leaving)}

@@ -19,7 +19,7 @@ from raftdjango.sql.schema import ROW_CHANGING_ACTIONS, fold_case, foreign_keys
 
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from raftdjango.archive import Timeline
     from raftdjango.entries.feed import FeedEntry
@@ -47,21 +47,23 @@ class Scope:
         self._replaced_tables: set[str] = set()
         self._references = references
         self._never_undone = never_undone_tables()
-        starts = []
         if self.commits:
-            starts.append(min(self.commits) - 1)
             for entry in timeline.entries(min(self.commits), max(self.commits)):
                 if entry.index in self.commits:
                     self._read(entry)
-        first = min(changes, key=lambda change: change.time_ms)
+        self.start = self._find_start(timeline, min(changes, key=lambda change: change.time_ms))
+        """The log index of the last entry before the changes."""
+
+    def _find_start(self, timeline: Timeline, first: Change) -> int:
+        starts = [min(self.commits) - 1] if self.commits else []
         is_linked = any(
-            child != parent and alias in {child, parent} for child, parent, _ in references
+            child != parent and self.alias in {child, parent}
+            for child, parent, _ in self._references
         )
-        is_first = first.commits.keys() == {alias}
+        is_first = first.commits.keys() == {self.alias}
         if not starts or (is_linked and not is_first):
             starts.append(_index_before(timeline, first.time_ms))
-        self.start = min(starts)
-        """The log index of the last entry before the changes."""
+        return min(starts)
 
     def _read(self, entry: FeedEntry) -> None:
         command = applied_command(entry)
@@ -93,19 +95,23 @@ class Scope:
         """
         written = _with_cascades(connection, set(self.last_commit_by_table)) - self._never_undone
         columns: dict[str, set[str]] = defaultdict(set, {table: set() for table in written})
-        for child_alias, parent_alias, link in self._references:
-            # What the changes have written to the other databases is not known here.
-            is_related = child_alias != parent_alias or link.parent in written
-            if parent_alias == self.alias and (is_related or link.child in written):
-                columns[link.parent].update(map(fold_case, link.parent_columns))
-            # A child's writes show who has added its reference, and whether that dangled before.
-            may_matter = not link.is_enforced or link.parent in self._tables_with_new_rows
-            if child_alias == self.alias and is_related and may_matter:
-                columns[link.child].update(map(fold_case, link.child_columns))
+        for table, names in self._linked_columns(written):
+            columns[table].update(map(fold_case, names))
         for table, tree in find_trees().items():
             if table in written:
                 columns[table].add(fold_case(tree.root_column))
         return written, dict(columns)
+
+    def _linked_columns(self, written: set[str]) -> Iterator[tuple[str, Sequence[str]]]:
+        for child_alias, parent_alias, link in self._references:
+            # What the changes have written to the other databases is not known here.
+            is_related = child_alias != parent_alias or link.parent in written
+            if parent_alias == self.alias and (is_related or link.child in written):
+                yield link.parent, link.parent_columns
+            # A child's writes show who has added its reference, and whether that dangled before.
+            may_matter = not link.is_enforced or link.parent in self._tables_with_new_rows
+            if child_alias == self.alias and is_related and may_matter:
+                yield link.child, link.child_columns
 
 
 def not_undoable(commit: ChangeId, *, is_alone: bool) -> OperationAborted:

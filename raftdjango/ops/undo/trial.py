@@ -75,11 +75,7 @@ class Trial:
 
     def _retrace(self, numbers: list[int]) -> None:
         """Take back each single write of the change to the blocked rows, from last to first."""
-        steps = []
-        for number in numbers:
-            _, table, key = self._store.get(number).row.id
-            own = [w.step for w in self._writes.of_row(table, key) if w.is_own and (w.old or w.new)]
-            steps += [(step, number, step == own[0]) for step in own]
+        steps = [step for number in numbers for step in self._own_steps(number)]
         for step, number, is_final in sorted(steps, reverse=True):
             item = self._store.get(number)
             if is_final:
@@ -90,21 +86,30 @@ class Trial:
                     if values and not self._write(item, values):
                         break
 
+    def _own_steps(self, number: int) -> list[tuple[int, int, bool]]:
+        """Return each write's step, the row's number, and whether the write was its first."""
+        _, table, key = self._store.get(number).row.id
+        own = [w.step for w in self._writes.of_row(table, key) if w.is_own and (w.old or w.new)]
+        return [(step, number, step == own[0]) for step in own]
+
     def _temporary_values(self, item: Item, step: int) -> Iterator[Values]:
         row = item.row
         assert row.before
-        assert row.after
         write = self._journal.logs[row.id.table].at_step(step)
         if write.old:
             yield {name: value for name, value in write.old.items() if name in row.before}
         if write.old.keys() & row.before.keys() or not write.old:
-            indexes = unique_indexes(self._copy, row.id.table)
-            unique = {name for index in indexes for name in index.columns}
-            yield {
-                name: _made_up(value, item.number)
-                for name, value in row.after.items()
-                if name in unique or "" in unique  # An expression may use any column.
-            }
+            yield self._made_up_values(item)
+
+    def _made_up_values(self, item: Item) -> Values:
+        assert item.row.after
+        indexes = unique_indexes(self._copy, item.row.id.table)
+        unique = {name for index in indexes for name in index.columns}
+        return {
+            name: _made_up(value, item.number)
+            for name, value in item.row.after.items()
+            if name in unique or "" in unique  # An expression may use any column.
+        }
 
     def _write(self, item: Item, temporary: Values | None = None) -> str | None:
         """Execute one statement and record it. Return SQLite's message if it fails."""

@@ -83,24 +83,30 @@ class EffectiveWrites:
 
     def _cancelled_groups(self, table: str, history: Sequence[Write]) -> Iterable[list[Write]]:
         origins = {write.step: self.journal.commit(write.commit).origin_id for write in history}
-        undos = {
-            undo for key in set(origins.values()) for undo in self._undos_by_origin.get(key, ())
-        }
-        for undo in sorted(undos, key=self._ranks.__getitem__):
+        for undo in self._undos_concerning(origins.values()):
             writes = [write for write in history if origins.get(write.step) == undo.origin_id]
             # Even a complete undo does not write a row that the change left as it was.
             if not writes and (undo.is_partial or undo.origin_id in self._undone_origins):
                 continue
-            candidates = [
-                write
-                for write in history
-                if origins.get(write.step) in undo.undoes and write.commit < undo.first_commit
-            ]
+            candidates = _candidates(undo, history, origins)
             auto_now = self.auto_now.get(table, ())
             if undone := _find_undone(candidates, writes, undo, auto_now, self.counters(table)):
                 for write in undone + writes:
                     del origins[write.step]
                 yield undone + writes
+
+    def _undos_concerning(self, origin_ids: Iterable[bytes]) -> list[Undo]:
+        undos = {undo for key in set(origin_ids) for undo in self._undos_by_origin.get(key, ())}
+        return sorted(undos, key=self._ranks.__getitem__)
+
+
+def _candidates(undo: Undo, history: Sequence[Write], origins: Mapping[int, bytes]) -> list[Write]:
+    """Return the writes that an undo may have taken back. `origins` is keyed by step."""
+    return [
+        write
+        for write in history
+        if origins.get(write.step) in undo.undoes and write.commit < undo.first_commit
+    ]
 
 
 def _rank(undos: Sequence[Undo]) -> dict[Undo, int]:

@@ -8,7 +8,7 @@ therefore apply to whole tables:
   queryset has no filter, and it grants the permission without looking at the object.
 * A column is visible if that `ModelAdmin` has it in its form or its list, and can be reverted if
   the form lets the user edit it and offers all its choices.
-* A model that is in no admin site needs the usual permissions, and has no hidden columns.
+* A model that is in no admin site needs the permission to view it, and has no hidden columns.
 * The rows of a many-to-many field count as that field.
 * A superuser is exempt from the limits on rows and from read-only fields, and is the only user who
   sees tables without a model.
@@ -187,7 +187,8 @@ class Access:
                 f"{opts.app_label}.{get_permission_codename(action, opts)}"
             )
         )
-        if actions & {"view", "change"} and self._is_whole_table(alias, model._default_manager.all):
+        # Wagtail grants "change" for a whole model, but applies it only to some collections.
+        if "view" in actions and self._is_whole_table(alias, model._default_manager.all):
             return Rights(actions & ACTIONS)
         return None
 

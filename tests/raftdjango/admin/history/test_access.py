@@ -43,6 +43,11 @@ class OwnRowOnly(admin.ModelAdmin):
         return super().get_queryset(request).filter(pk=request.user.pk)
 
 
+def test_a_model_outside_the_admin_needs_the_permission_to_view_it():
+    assert access("change_user", admins={}).rights("default", User) is None
+    assert access("view_user", admins={}).rights("default", User).actions == frozenset()
+
+
 def test_a_model_of_another_admin_site_is_visible_only_to_a_superuser(other_sites):
     assert access(*ALL_OF_USERS, admins={}).rights("default", User)
     other_sites.append(admin.AdminSite())

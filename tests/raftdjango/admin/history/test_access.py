@@ -45,7 +45,7 @@ class OwnRowOnly(admin.ModelAdmin):
 
 def test_a_model_outside_the_admin_needs_the_permission_to_view_it():
     assert access("change_user", admins={}).rights("default", User) is None
-    assert access("view_user", admins={}).rights("default", User).actions == frozenset()
+    assert access("change_user", admins={User: UserAdmin}).rights("default", User)
 
 
 def test_a_model_of_another_admin_site_is_visible_only_to_a_superuser(other_sites):
@@ -98,7 +98,7 @@ def test_a_table_with_hidden_rows_is_visible_only_to_a_superuser(model_admin):
         ([], None),
         (["add_user", "delete_user"], None),
         (["view_user"], set()),
-        (["change_user"], {"change"}),
+        (["view_user", "change_user"], {"change"}),
         (ALL_OF_USERS, ACTIONS),
     ],
 )

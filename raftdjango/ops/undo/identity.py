@@ -107,7 +107,8 @@ class Target:
     def find_parent(self, value: Key, since: int, *, is_enforced: bool) -> Item | Problem | None:
         """Check that a value will belong to the row that had it at the commit `since`.
 
-        Return the row of the plan that brings the value back, or None if no such row is needed.
+        Return the row of the plan that brings the value back, or that gives it up if no row had it.
+        Return None if no such row is needed.
         """
         if not self._log:
             return Problem(Reason.MIGRATED, detail=self._definition.name)
@@ -132,17 +133,17 @@ class Target:
 
     def _check_holder(
         self, value: Key, since: int, loss: Write | None, *, is_enforced: bool
-    ) -> Problem | None:
+    ) -> Item | Problem | None:
         holder = self._holder(value)
         item = self._store.find(self._id(holder)) if holder else None
         if holder and not (item and self._is_affected(item)):
             return self._check_unaffected_holder(holder, since, loss)
         if loss:
             return Problem(Reason.PARENT_GONE, self._id(loss.key), self._later([loss]))
-        if holder or is_enforced:
+        if is_enforced or (holder and not self._changes(holder, since)):
             return Problem(Reason.PARENT_GONE, self._id(holder or value))
         self.has_dangling_references = True  # The reference had no parent before either.
-        return None
+        return item
 
     def _check_unaffected_holder(
         self, holder: Key, since: int, loss: Write | None

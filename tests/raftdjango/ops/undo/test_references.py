@@ -90,6 +90,17 @@ def test_a_dangling_reference_returns_unless_it_would_get_a_parent(site, m):
     assert reasons(site, mistake) == ["parent_replaced"]
 
 
+def test_a_dangling_reference_returns_only_if_its_new_parent_goes(site, m):
+    watch = m.Watch.objects.create(team_id="a")
+    before = dump()
+    mistake = site.run(watch.delete, lambda: register(m))
+    blocker = site.run(lambda: m.Ticket.objects.create(team_id="a"))
+    assert sorted(reasons(site, mistake)) == ["depends", "referenced"]
+    site.undo(blocker)
+    site.undo(mistake)
+    assert dump() == before
+
+
 @pytest.mark.parametrize("kind", ["no constraint", "generic", "other database"])
 def test_a_reference_that_dangled_before_the_change_may_dangle_again(site, m, kind):
     CHILDREN[kind](m, register(m))

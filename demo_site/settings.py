@@ -12,17 +12,13 @@ from typing import Any
 import django
 from celery.schedules import crontab
 
-from demo_site.layout import ARCHIVE_NAME, current_layout, demo_directory, manage_command_template
+from demo_site.layout import ARCHIVE_NAME, current_layout, demo_directory
 from raftdjango.settings import configure
 from raftdjango.shards import shard_databases
 
 _layout = current_layout()
 _node_id = os.environ.get("RAFTDJANGO_NODE_ID") or "n1"
 _directory = demo_directory() / _node_id
-
-# All nodes share this computer, so the commands that messages advise must select their node.
-os.environ["RAFTDJANGO_NODE_ID"] = _node_id
-os.environ.setdefault("RAFTDJANGO_MANAGE_COMMAND", manage_command_template())
 
 # A hard-coded key is acceptable only because the demo listens on the loopback interface. All nodes
 # must use the same key so that a session created on one node is valid on the others.

@@ -24,9 +24,9 @@ from raftdjango.admin.history.jobs import RUNNING, Busy, Job, Stage
 from raftdjango.admin.history.preview import Preview, result_context
 from raftdjango.archive import ArchiveError
 from raftdjango.conf import get_settings, replicated_aliases
-from raftdjango.messages.archive import describe_missing_archive
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.history.changes import ChangeId
+from raftdjango.ops.history.missing_archive import describe_missing_archive
 
 if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin

@@ -19,11 +19,11 @@ from raftdjango.cli.operation import (
 from raftdjango.cli.text.history import ChangePrinter, ListPrinter
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings
-from raftdjango.messages.archive import describe_missing_archive
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.history.changes import ChangeId, Source
 from raftdjango.ops.history.finding import find_change, split_change
 from raftdjango.ops.history.listing import Query, list_changes
+from raftdjango.ops.history.missing_archive import describe_missing_archive
 from raftdjango.ops.history.naming import user_key
 from raftdjango.ops.history.window import archived_aliases
 from raftdjango.ops.missing_rows.plan import table_name

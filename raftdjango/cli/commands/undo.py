@@ -13,11 +13,11 @@ from raftdjango.cli.text.rows import ask_about_cache
 from raftdjango.cli.text.undo import UndoPrinter
 from raftdjango.conf import get_settings, main_alias
 from raftdjango.messages.advice import command, instruction
-from raftdjango.messages.archive import describe_missing_archive
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.status import get_status
 from raftdjango.ops.history.changes import ChangeId, ChangeKind, CommitRange
 from raftdjango.ops.history.finding import find_change, find_commits
+from raftdjango.ops.history.missing_archive import describe_missing_archive
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.ops.missing_rows.plan import table_name
 from raftdjango.ops.undo.plan import plan_undo

@@ -10,4 +10,5 @@
 * `listing.py` selects the changes of a period, with the help of `ranking.py`.
 * `tables.py` defines the tables that are never undone.
 * `naming.py` describes changes in the user's terms.
+* `missing_archive.py` tells a site without an archive how to get one.
 """

@@ -136,6 +136,8 @@ def test_a_deletion_is_undone_on_another_machine_and_the_undo_is_undone(site, lo
         "account.note_set.create(text='x' * 5000)"
     )
     page = log_in("olivia")
+    logged_undos = page.locator("#recent-actions-module a", has_text="Undo of change")
+    earlier_undos = logged_undos.count()
     act(site, page, "delete_selected", "acme")
     open_change(site, page, "2 notes deleted, 1 account deleted")
     assert MARKUP in text(page)
@@ -154,7 +156,7 @@ def test_a_deletion_is_undone_on_another_machine_and_the_undo_is_undone(site, lo
     result_url = page.url
 
     page.goto(site.url("/admin/"))
-    assert page.locator("#recent-actions-module a", has_text="Undo of change").count() == 1
+    assert logged_undos.count() == earlier_undos + 1
     page.goto(site.url(f"{HISTORY}?user=olivia"))
     newest, deletion = page.locator(".raft-changes tbody tr").all_inner_texts()[:2]
     assert "undo of" in newest

@@ -85,9 +85,9 @@ def raise_balances(prefix: str) -> list[str]:
     sent = []
     encode = proposer.encode
 
-    def note(body: Any, proposal_id: bytes) -> bytes:
+    def note(body: Any, *arguments: Any) -> bytes:
         sent[:] = [type(operation).__name__ for operation in body.operations]
-        return encode(body, proposal_id)
+        return encode(body, *arguments)
 
     with patch.object(proposer, "encode", note):
         accounts = Account.objects.filter(name__gte=prefix, name__lt=f"{prefix}~")

@@ -167,7 +167,13 @@ def test_the_temporary_files_of_a_local_run_may_use_the_reserve(tmp_path):
             assert worker.call("update_one") == 1
             wait_until(lambda: not site.status("n2")["ready"], "n2 to wait", pause_s_min=0.1)
             (site.directory / "n2/filler").unlink()
-        site.assert_never_full()
+        site.assert_equal()
+        # The other database has no local run. It rightly pauses if it gets an entry meanwhile, as
+        # it does when the leaders are balanced.
+        lines = "".join(map(site.log_of, site.running)).splitlines()
+        assert [
+            line for line in lines if "disk is full" in line and "Group other" not in line
+        ] == []
 
 
 @pytest.mark.slow

@@ -358,7 +358,9 @@ def test_sharded_site_that_runs_an_earlier_release(site, tmp_path_factory):
             ("shard_keys", []),
             ("default", []),
         ]
-        assert {step["alias"] for step in plan.steps[3:]} == {"shard_1"}
+        # The upgrade also applies raftdjango's own new migrations to the existing databases.
+        rest = [step for step in plan.steps[3:] if step["app"] != "raftdjango"]
+        assert {step["alias"] for step in rest} == {"shard_1"}
         assert not plan.warnings
         assert not (site.root / "shard_1.sqlite3").exists()
         reverse(site, plan)

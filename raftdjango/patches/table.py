@@ -420,7 +420,7 @@ FEATURES = (
     # Admin site
     Feature(
         "identify the view or command that caused a slow write",
-        uses=("urls.resolvers#_func_path",),
+        uses=("urls.resolvers#_func_path", "contrib.auth.middleware#_acached_user"),
         patches={
             "core.handlers.base:BaseHandler.get_response": callers.track_request,
             "core.handlers.base:BaseHandler.get_response_async": callers.track_async_request,

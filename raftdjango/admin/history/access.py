@@ -16,13 +16,14 @@ therefore apply to whole tables:
 
 from __future__ import annotations
 
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from django.contrib.admin.sites import all_sites
 from django.contrib.admin.utils import flatten_fieldsets
 from django.contrib.auth import get_permission_codename
 from django.forms import PasswordInput
+from django.utils.functional import cached_property
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -32,6 +32,7 @@ from django.utils import timezone
 from raftdjango.client.origins import originating
 from raftdjango.entries.origins import OriginKind
 from raftdjango.exceptions import LockNotAcquired
+from raftdjango.fileio.forks import PerProcess
 from raftdjango.locks import LEASE_S, lock, lock_database_alias
 from raftdjango.models import UndoJob
 
@@ -56,7 +57,7 @@ THREADS_MAX = 3
 PROGRESS_INTERVAL_S = 1.0
 REPLAY_LOCK = "raftdjango: undo"
 
-_free_threads = threading.BoundedSemaphore(THREADS_MAX)
+_free_threads = PerProcess(lambda: threading.BoundedSemaphore(THREADS_MAX))
 
 
 class Busy(Exception):
@@ -136,7 +137,7 @@ class Job:
             self.row.stage = stage
 
     def _spawn(self, claim: Callable[[], bool], work: Work) -> None:
-        if not _free_threads.acquire(blocking=False):
+        if not _free_threads.get().acquire(blocking=False):
             raise Busy
         has_started = False
         try:
@@ -148,7 +149,7 @@ class Job:
                 has_started = True
         finally:
             if not has_started:
-                _free_threads.release()
+                _free_threads.get().release()
 
     def _run(self, work: Work) -> None:
         try:
@@ -160,7 +161,7 @@ class Job:
             logger.exception("A preview or an undo that was started in the admin has failed.")
         finally:
             connections.close_all()
-            _free_threads.release()
+            _free_threads.get().release()
 
     def _rows(self) -> QuerySet[UndoJob]:
         return _jobs().filter(id=self.row.id)

@@ -7,9 +7,10 @@ referenced value since the change.
 
 from __future__ import annotations
 
-from functools import cached_property
 from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple
+
+from django.utils.functional import cached_property
 
 from raftdjango.ops.undo.rows import Action, Reason, RowId
 from raftdjango.ops.undo.writes import Kind, equal_sql, placeholders

@@ -227,6 +227,7 @@ EXPLAINED = {
         "web/threads.py": 2,
     },
     "The object belongs to one call or command, which a child does not continue.": {
+        "admin/history/jobs.py": 1,
         "admin/log.py": 2,
         "admission/entering.py": 1,
         "celery/event_loops.py": 1,
@@ -239,6 +240,7 @@ EXPLAINED = {
         "management/migration_progress.py": 2,
         "management/progress_line.py": 2,
         "management/relayed_terminal.py": 1,
+        "ops/history/commits.py": 1,
         "ops/parallel.py": 2,
         "patches/sessions.py": 1,
     },
@@ -251,6 +253,7 @@ EXPLAINED = {
     },
     "The object's owner is replaced in a child, by `PerProcess` or by a fork hook.": {
         "fileio/temporary.py": 1,
+        "admin/history/jobs.py": 1,
         "admission/gate.py": 1,
         "admission/rejections.py": 2,
         "patches/error_emails.py": 2,

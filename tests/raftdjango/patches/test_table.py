@@ -42,6 +42,7 @@ OF_OTHERS = {
     "_actions",  # argparse
     "_cache",  # botocore
     "_name",  # our operations
+    "_index",  # the suffix of our SQL function
 }
 """Private names that Django has too, but that the product uses on other objects."""
 SETS_BY_VARIABLE = {

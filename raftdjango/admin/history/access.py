@@ -84,7 +84,7 @@ class Access:
         if model not in self._admins or (self.is_superuser and not self._admins[model]):
             return self._permission_rights(alias, model)
         for *parents, model_admin in self._admins[model]:
-            if all(self._shows_all_rows(alias, each) for each in (*parents, model_admin)):
+            if all(self._shows_all_rows(alias, item) for item in (*parents, model_admin)):
                 return self._admin_rights(model_admin, parents)
         return None
 

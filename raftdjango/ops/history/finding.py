@@ -162,8 +162,8 @@ def _search_start_ms(timeline: Timeline, entry: FeedEntry, age_ms: int) -> int:
     cluster_ms = entry.cluster_ms - age_ms - SEARCH_MARGIN_MS
     first = next(file.first for file in timeline.segments if file.cluster_ms >= cluster_ms)
     entries = read_entries(timeline, first, entry.index, [])
-    earliest = next((each for each in entries if each.cluster_ms >= cluster_ms), entry)
-    return min(each.time_ms - (each.cluster_ms - cluster_ms) for each in (earliest, entry))
+    earliest = next((item for item in entries if item.cluster_ms >= cluster_ms), entry)
+    return min(item.time_ms - (item.cluster_ms - cluster_ms) for item in (earliest, entry))
 
 
 def _incomplete(commit: ChangeId, change: Change, gap: Gap) -> OperationAborted:

@@ -4,7 +4,7 @@ The archive is too slow to consult while other writers wait. Each transaction th
 these steps:
 
 1. It takes the write lock.
-2. It gives the journal the entries that it lacks, which come from the raftnode. If they concern the
+2. It reads the newest entries from the raftnode into the journal. If they concern the
    plan, it makes the plan again.
 3. It stops unless the operator has accepted every write and every conflict of that plan.
 4. It writes. If it has lost the lock meanwhile, and a new entry concerns the plan, it starts over.
@@ -370,7 +370,7 @@ def _hold_tables(alias: str, tables: frozenset[str]) -> None:
 
 
 def recent_entries(alias: str, after: int) -> list[FeedEntry]:
-    """Return the next applied entries after a log index, or none if the raftnode lacks them."""
+    """Return the next applied entries after a log index, or none if they are unavailable."""
     # A replica's source may run an earlier release, which closes the connection in response. That
     # would release the write lock if the request used the transaction's connection.
     with closing(SocketClient(alias)) as client:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from django.db import connections, transaction
 from django.test import Client, override_settings
 from django.utils import timezone
 
+from raftdjango.backends.sqlite3 import watchdog
 from tests.support.project.models import Item
 
 NOBODY = 65534
@@ -23,9 +25,15 @@ URLS = "tests.system.cluster.first_day_urls"
 
 def become_nobody() -> None:
     """Switch to the user `nobody`, and discard the existing connection."""
+    watchdog.SLEEP_S_MAX = 0
     # Trigger the lazy imports now, because `nobody` may be unable to read the modules.
     create_in_block("warm")
     timezone.get_default_timezone()
+    # While the watchdog reads the database, SQLite would keep the descriptor of the connection that
+    # is closed below, and reuse it without checking the file's permissions.
+    for thread in threading.enumerate():
+        if thread.name == "raftdjango-watchdog":
+            thread.join()
     connections.close_all()
     del connections["default"]
     os.setgroups([])

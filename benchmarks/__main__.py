@@ -22,6 +22,9 @@ class Benchmark(NamedTuple):
 
 
 SUBJECTS = {
+    "All features": [
+        Benchmark("sweep", "sweep.benchmark", "Which work is slowest, relative to its baseline?"),
+    ],
     "Web requests": [
         Benchmark("pages", "pages.benchmark", "How fast is a site, compared with PostgreSQL?"),
         Benchmark("waiting", "pages.waiting", "What does waiting inside a transaction cost?"),

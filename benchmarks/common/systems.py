@@ -37,11 +37,15 @@ class System(ABC):
     name: ClassVar[str]
     root = ROOT
     """The checkout from which the writers run."""
+    settings = SETTINGS
+    """The project's settings module. It may be changed before the system starts."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory / self.name
         self.directory.mkdir(parents=True)
         self.processes: dict[str, Process] = {}
+        self.variables: dict[str, str] = {}
+        """Further environment variables for the writers."""
 
     @abstractmethod
     def start(self) -> None:
@@ -58,7 +62,8 @@ class System(ABC):
     def environment(self, node: str) -> dict[str, str]:
         """Return the environment variables of a writer on a node."""
         return os.environ | {
-            "DJANGO_SETTINGS_MODULE": SETTINGS,
+            **self.variables,
+            "DJANGO_SETTINGS_MODULE": self.settings,
             "BENCH_DATABASE": json.dumps(self.database(node)),
         }
 
@@ -214,13 +219,12 @@ class RaftDjango(System):
     def __init__(self, directory: Path, root: Path = ROOT) -> None:
         super().__init__(directory)
         self.root = root
-        self.cluster = Cluster(
-            self.directory, django_settings=SETTINGS, forks=False, COMMIT_TIMEOUT_S=60
-        )
+        self.cluster = Cluster(self.directory, forks=False, COMMIT_TIMEOUT_S=60)
         self.cluster.roots = dict.fromkeys(self.cluster.names, root)
         self.processes = self.cluster.nodes
 
     def start(self) -> None:
+        self.cluster.django_settings = self.settings
         self.cluster.start_and_migrate()
 
     def stop(self) -> None:

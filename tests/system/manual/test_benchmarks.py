@@ -10,7 +10,7 @@ import pytest
 from benchmarks.__main__ import BENCHMARKS, main, parse
 from tests import ROOT
 
-TIMED_OPERATIONS = {"backups", "restores", "undo", "migrations", "deploys", "soak"}
+TIMED_OPERATIONS = {"backups", "restores", "undo", "migrations", "deploys", "soak", "sweep"}
 """These benchmarks run a given number of operations, so their rounds have no fixed duration."""
 
 

@@ -1,0 +1,1 @@
+"""The Django project in which the cases of the sweep run."""

@@ -1,0 +1,67 @@
+"""Fill the tables quickly and identically on every database, and summarize their contents.
+
+The rows that these functions add have the primary keys 1 to `count`. Rows that a case creates get
+keys that differ between the systems, so a case's result must not contain them.
+"""
+
+from __future__ import annotations
+
+from django.core.management.color import no_style
+from django.db import connection
+from django.db.models import Count, Model, Sum
+
+from benchmarks.sweep.project.models import Author, Book, Reading, Tag
+
+AUTHORS = 10
+"""The number of authors among whom books and readings are divided."""
+
+
+def add(model: type[Model], count: int, **expressions: str) -> None:
+    """Insert rows with one statement. Each column is an SQL expression of the row's number `n`."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"INSERT INTO {model._meta.db_table} (id, {', '.join(expressions)}) "
+            "WITH RECURSIVE numbers(n) AS "
+            f"(SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {count}) "
+            f"SELECT n, {', '.join(expressions.values())} FROM numbers"
+        )
+        if connection.vendor == "postgresql":
+            cursor.execute(*connection.ops.sequence_reset_sql(no_style(), [model]))
+            cursor.execute(f"ANALYZE {model._meta.db_table}")
+
+
+def add_authors(count: int = AUTHORS) -> None:
+    add(Author, count, name="'Author ' || n")
+
+
+def add_tags(count: int) -> None:
+    add(Tag, count, name="'Tag ' || n")
+
+
+def add_books(count: int) -> None:
+    """Add books and their authors."""
+    add_authors()
+    add(
+        Book,
+        count,
+        author_id=f"1 + n % {AUTHORS}",
+        code="'code-' || n",
+        title="'The title of book ' || n",
+        price="n % 50",
+        stock="n % 7",
+        published="'2020-01-01 12:00:00'",
+    )
+
+
+def add_readings(count: int) -> None:
+    """Add readings and their authors."""
+    add_authors()
+    add(Reading, count, author_id=f"1 + n % {AUTHORS}", value="n % 1000", note="'Reading ' || n")
+
+
+def book_totals() -> dict[str, int]:
+    return Book.objects.aggregate(count=Count("*"), stock=Sum("stock"))
+
+
+def reading_totals() -> dict[str, int]:
+    return Reading.objects.aggregate(count=Count("*"), value=Sum("value"))

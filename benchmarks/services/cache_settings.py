@@ -10,9 +10,9 @@ _main = DATABASES["default"]
 DATABASES["cache"] = {**_main, "NAME": str(Path(_main["NAME"]).with_name("cache.sqlite3"))}
 CACHES = {
     "default": {"BACKEND": "raftdjango.cache.ReplicatedCache", "LOCATION": "cache"},
-    "model": {"BACKEND": "benchmarks.services.cache_baselines.ModelCache"},
+    "model": {"BACKEND": "benchmarks.services.model_cache.ModelCache"},
     "replicated-redis": {
-        "BACKEND": "benchmarks.services.cache_baselines.ReplicatedRedisCache",
+        "BACKEND": "benchmarks.services.redis_cache.ReplicatedRedisCache",
         "LOCATION": f"redis://127.0.0.1:{os.environ.get('BENCH_PRIMARY_PORT', '0')}",
     },
     "redis": {

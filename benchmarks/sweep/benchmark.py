@@ -2,8 +2,9 @@
 
 Each case runs the same code on a follower of three nodes and on its baseline, at a usual size and
 at ten times that size. The baselines are Django's SQLite backend in WAL mode, which syncs every
-commit; PostgreSQL with two standbys, of which one must flush every commit; Redis in memory; and
-local files. All processes share one machine, so the three nodes compete for its cores and its disk.
+commit; PostgreSQL with two standbys, of which one must flush every commit; Redis in memory; Redis
+with two replicas, which syncs every write and waits until one replica has received it; and local
+files. All processes share one machine, so the three nodes compete for its cores and its disk.
 
 Preparing the data is not timed, and both systems must return the same result. Short cases are
 repeated, alternating between the systems, and the median is reported. The table gives raftdjango's
@@ -30,7 +31,7 @@ import django
 
 from benchmarks.common.systems import PostgreSQL, RaftDjango, System
 from benchmarks.common.timing import repeat_for
-from benchmarks.services.redis_server import running_redis
+from benchmarks.services.redis_server import running_redis, running_replicated_redis
 from benchmarks.sweep.case import Case, load_cases
 from benchmarks.sweep.report import Comparison, Timing, table
 from benchmarks.sweep.sites import SETTINGS, Site
@@ -71,8 +72,11 @@ def running_sites(cases: list[Case]) -> Iterator[Sites]:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="sweep-")))
         directory.chmod(0o755)  # PostgreSQL may run as another user.
-        redis_port = stack.enter_context(running_redis(directory))
-        sites = {kind: Site(kind, directory, redis_port) for kind in kinds}
+        redis_ports = {
+            "SWEEP_REDIS_PORT": str(stack.enter_context(running_redis(directory))),
+            "SWEEP_PRIMARY_PORT": str(stack.enter_context(running_replicated_redis(directory))),
+        }
+        sites = {kind: Site(kind, directory, redis_ports) for kind in kinds}
         for site in sites.values():
             stack.enter_context(closing(site)).start()
         yield sites
@@ -149,6 +153,10 @@ def main(options: argparse.Namespace) -> None:
         for case in cases:
             print(f"{case.name:44}{case.interface:18}{case.title.format(size=f'{case.size:,}')}")
         return
+    for case in cases:
+        if case.unmet_requirement:
+            print(f"{case.name} is left out, because it needs {case.unmet_requirement}.\n")
+    cases = [case for case in cases if not case.unmet_requirement]
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the servers in any case.
     with running_sites(cases) as sites:
         comparisons = list(sweep(cases, sites, options))

@@ -40,6 +40,7 @@ class Baseline(NamedTuple):
 SQLITE = Baseline("SQLite", PlainSQLite)
 POSTGRESQL = Baseline("PostgreSQL", PostgreSQL)
 REDIS = Baseline("Redis", PlainSQLite)
+REPLICATED_REDIS = Baseline("Redis with replicas", PlainSQLite)
 FILES = Baseline("local files", PlainSQLite)
 
 
@@ -56,6 +57,8 @@ class Case:
 
     The case must wait until they are ready. Consecutive cases share the processes.
     """
+    unmet_requirement: str | None
+    """What the case needs and this environment does not have, such as a newer Django."""
 
     @property
     def name(self) -> str:
@@ -82,11 +85,14 @@ def case(
     size: int,
     baseline: Baseline,
     background: tuple[Command, ...] = (),
+    unmet_requirement: str | None = None,
 ) -> Callable[[Function], Function]:
     """Register a function as a case, with its usual size."""
 
     def register(function: Function) -> Function:
-        _cases.append(Case(function, interface, title, size, baseline, background))
+        _cases.append(
+            Case(function, interface, title, size, baseline, background, unmet_requirement)
+        )
         return function
 
     return register

@@ -31,15 +31,12 @@ class Site:
     processes are on the other follower.
     """
 
-    def __init__(self, kind: type[System], directory: Path, redis_port: int) -> None:
+    def __init__(self, kind: type[System], directory: Path, redis_ports: dict[str, str]) -> None:
         self._system = kind(directory)
         self._system.settings = SETTINGS
         shared = directory / f"{kind.name}-files"
         shared.mkdir()
-        self._system.variables = {
-            "SWEEP_DIRECTORY": str(shared),
-            "SWEEP_REDIS_PORT": str(redis_port),
-        }
+        self._system.variables = {"SWEEP_DIRECTORY": str(shared), **redis_ports}
         self._log = shared / "processes.log"
         self._machines = ["n1", "n1"]
         self._replicas: list[str] = []

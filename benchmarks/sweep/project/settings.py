@@ -53,12 +53,16 @@ if "CLUSTER_NODE" in os.environ:
     RAFTDJANGO = _node["raftdjango"]
     DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": _node["database"]}}
     configure(globals(), cache=True, uploads=True, celery=True, channels=True)
+    TASKS = {"default": {"BACKEND": "raftdjango.celery.django_tasks.TaskBackend"}}
 else:
     DATABASES = {"default": json.loads(os.environ["BENCH_DATABASE"])}
     INSTALLED_APPS += ["django_celery_beat", "django_celery_results"]
     _redis = f"redis://127.0.0.1:{os.environ.get('SWEEP_REDIS_PORT', '0')}"
     CACHES = {
-        "default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": _redis}
+        "default": {
+            "BACKEND": "benchmarks.services.redis_cache.ReplicatedRedisCache",
+            "LOCATION": f"redis://127.0.0.1:{os.environ.get('SWEEP_PRIMARY_PORT', '0')}",
+        }
     }
     MEDIA_ROOT = SWEEP_DIRECTORY / "media"
     CELERY_BROKER_URL = f"{_redis}/1"

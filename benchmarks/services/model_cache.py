@@ -1,11 +1,10 @@
-"""Other replicated stores, with as much of the cache's interface as its benchmark uses."""
+"""A replicated model, with as much of the cache's interface as the cache's benchmark uses."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from django.core.cache.backends.base import BaseCache
-from django.core.cache.backends.redis import RedisCache
 from django.db.models import F
 
 from benchmarks.project.models import Entry
@@ -33,20 +32,3 @@ class ModelCache(BaseCache):
 
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
         Entry.objects.filter(key=key).update(number=F("number") + delta)
-
-
-class ReplicatedRedisCache(RedisCache):
-    """Waits after each write until a replica has received it."""
-
-    def set(self, *args: Any, **kwargs: Any) -> None:
-        super().set(*args, **kwargs)
-        self._wait_for_replica()
-
-    def incr(self, *args: Any, **kwargs: Any) -> Any:
-        value = super().incr(*args, **kwargs)
-        self._wait_for_replica()
-        return value
-
-    def _wait_for_replica(self) -> None:
-        # WAIT covers the writes of its own connection, and a single thread reuses one connection.
-        assert self._cache.get_client(write=True).wait(1, 0) >= 1

@@ -22,7 +22,8 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from fnmatch import fnmatch
 from pathlib import Path
 from statistics import median
@@ -59,7 +60,7 @@ def select(patterns: list[str], excluded: list[str]) -> list[Case]:
 
 
 def matches(case: Case, patterns: list[str]) -> bool:
-    labels = (case.name, *case.name.split("."), case.interface.lower())
+    labels = (case.name, *case.name.split("."), case.interface.lower().strip("`()"))
     return any(fnmatch(label, pattern.lower()) for label in labels for pattern in patterns)
 
 
@@ -78,7 +79,9 @@ def running_sites(cases: list[Case]) -> Iterator[Sites]:
         }
         sites = {kind: Site(kind, directory, redis_ports) for kind in kinds}
         for site in sites.values():
-            stack.enter_context(closing(site)).start()
+            stack.callback(site.close)
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(Site.start, sites.values()))
         yield sites
 
 
@@ -138,7 +141,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--repeat",
         type=float,
-        default=0.5,
+        default=0.3,
         metavar="SECONDS",
         help="how long to keep repeating a case at each size",
     )

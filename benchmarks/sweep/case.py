@@ -43,6 +43,10 @@ REDIS = Baseline("Redis", PlainSQLite)
 REPLICATED_REDIS = Baseline("Redis with replicas", PlainSQLite)
 FILES = Baseline("local files", PlainSQLite)
 
+ORM = "ORM"
+ATOMIC = "`atomic()`"
+"""The interface of the cases that use the ORM inside a transaction."""
+
 
 @dataclass(frozen=True)
 class Case:

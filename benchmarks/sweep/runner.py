@@ -25,6 +25,8 @@ from tests.support.waiting import wait_until
 CASES = load_cases()
 PROFILE_LINES = 45
 
+gc.freeze()  # Otherwise the collection before each timed block would visit every loaded module.
+
 
 def run(name: str, size: int, replicas: list[str], profiles: bool) -> dict[str, Any]:
     """Run a case, and return its duration and result. `replicas` are the other nodes' databases."""

@@ -48,6 +48,9 @@ class Site:
         if isinstance(self._system, RaftDjango):
             cluster = self._system.cluster
             cluster.files += ["cache.sqlite3", "files.sqlite3"]
+            archive = cluster.directory / "archive"
+            archive.mkdir(mode=0o700)
+            cluster.settings["ARCHIVE"] = str(archive)
             self._system.start()
             self._machines = cluster.followers()
             others = set(cluster.names) - {self._machines[0]}

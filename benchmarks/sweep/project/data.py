@@ -16,16 +16,21 @@ AUTHORS = 10
 """The number of authors among whom books and readings are divided."""
 
 
-def add(model: type[Model], count: int, **expressions: str) -> None:
+def insert(table: str, count: int, **expressions: str) -> None:
     """Insert rows with one statement. Each column is an SQL expression of the row's number `n`."""
     with connection.cursor() as cursor:
         cursor.execute(
-            f"INSERT INTO {model._meta.db_table} (id, {', '.join(expressions)}) "
-            "WITH RECURSIVE numbers(n) AS "
+            f"INSERT INTO {table} ({', '.join(expressions)}) WITH RECURSIVE numbers(n) AS "
             f"(SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {count}) "
-            f"SELECT n, {', '.join(expressions.values())} FROM numbers"
+            f"SELECT {', '.join(expressions.values())} FROM numbers"
         )
-        if connection.vendor == "postgresql":
+
+
+def add(model: type[Model], count: int, **expressions: str) -> None:
+    """Like `insert()`, for a model with an auto-increment primary key."""
+    insert(model._meta.db_table, count, id="n", **expressions)
+    if connection.vendor == "postgresql":
+        with connection.cursor() as cursor:
             cursor.execute(*connection.ops.sequence_reset_sql(no_style(), [model]))
             cursor.execute(f"ANALYZE {model._meta.db_table}")
 
@@ -51,6 +56,21 @@ def add_books(count: int) -> None:
         stock="n % 7",
         published="'2020-01-01 12:00:00'",
     )
+
+
+def add_tagged_books(count: int) -> None:
+    """Add books with three tags each."""
+    add_books(count)
+    add_tags(3)
+    add(Book.tags.through, 3 * count, book_id="(n + 2) / 3", tag_id="1 + n % 3")
+
+
+def new_books(count: int) -> list[Book]:
+    """Return unsaved books, with the same codes as those of `add_books()`."""
+    return [
+        Book(author_id=1 + n % AUTHORS, code=f"code-{n}", title=f"New book {n}", stock=n % 5)
+        for n in range(1, count + 1)
+    ]
 
 
 def add_readings(count: int) -> None:

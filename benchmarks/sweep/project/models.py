@@ -50,3 +50,12 @@ class Document(models.Model):
 
     def __str__(self) -> str:
         return f"Document {self.pk}"
+
+
+class Price(models.Model):
+    """The only model whose changes are watched, because watching slows down later writes."""
+
+    cents = models.IntegerField()
+
+    def __str__(self) -> str:
+        return str(self.cents)

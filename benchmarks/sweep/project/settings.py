@@ -20,6 +20,7 @@ INSTALLED_APPS = [
     "django.contrib.messages",
     "rest_framework",
     "benchmarks.sweep.project",
+    "benchmarks.sweep.project.catalog",
 ]
 MIDDLEWARE = [
     "django.middleware.security.SecurityMiddleware",

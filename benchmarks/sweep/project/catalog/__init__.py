@@ -1,0 +1,1 @@
+"""An app that has only migrations, for the case that times `migrate`."""

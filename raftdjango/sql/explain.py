@@ -70,6 +70,35 @@ class Explainer:
             for _, opcode, _, _, _, name, *_ in self.program(sql, parameters)
         )
 
+    def target(self, sql: str, parameters: Any) -> tuple[str, list[str]]:
+        """Return the table that an UPDATE or DELETE names, and the columns that it assigns.
+
+        The name is empty if the statement does not compile.
+        """
+        writes: list[tuple[str, str | None]] = []
+
+        def observe(action: int, table: str, column: str | None, *_: object) -> None:
+            if action in {sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE}:
+                writes.append((table, column))
+
+        if not self._compile(sql, parameters, observe):
+            return "", []
+        # A table-valued function is reported as a write to the catalog.
+        target = next((table for table, _ in writes if not table.startswith("sqlite_")), "")
+        columns = [column for table, column in writes if column and table == target]
+        return target, list(dict.fromkeys(columns))
+
+    def _compile(self, sql: str, parameters: Any, observe: Callable[..., None]) -> bool:
+        """Pass a statement's authorizer calls to `observe`. Return whether it compiles."""
+        self._authorizer.observer = observe
+        try:
+            self.program(sql, parameters)
+        except (sqlite3.Error, sqlite3.Warning):
+            return False
+        finally:
+            self._authorizer.observer = None
+        return True
+
     def tables_read(self, sql: str, parameters: Any) -> set[str]:
         """Return the tables that a query reads, plus `ANY_TABLE` if the set may be incomplete."""
         tables: set[str] = set()
@@ -85,13 +114,8 @@ class Explainer:
             if view is not None:
                 views.add(view)
 
-        self._authorizer.observer = observe
-        try:
-            self.program(sql, parameters)
-        except (sqlite3.Error, sqlite3.Warning):
+        if not self._compile(sql, parameters, observe):
             return {ANY_TABLE}
-        finally:
-            self._authorizer.observer = None
         table_names = {self._tracked_name(table) for table in tables}
         statements = [sql, *(self._declaration(view)[1] for view in views)]
         if any(map(_joins_by_name, statements)):

@@ -642,7 +642,10 @@ class LockManager:
         return blocking_rows is None or bool(blocking_rows)
 
     def _admit_holder(self, token: bytes, command: bytes) -> NotAppended | None:
-        if not self.rows.is_waiting(token) and self.rows.blocking_rows(token, command):
+        blocking_rows = self.rows.blocking_rows(token, command)
+        if blocking_rows is None:
+            return NotAppended.LOCKED  # The holder will try again with a list of its rows.
+        if blocking_rows and not self.rows.is_waiting(token):
             # Request the free rows too. Otherwise, the workers of a queue, which lock one row after
             # another, would starve the write. If waiting would deadlock, the write proceeds.
             self.rows.request(token, self._rows_to_await(token, command))

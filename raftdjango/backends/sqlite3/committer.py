@@ -99,12 +99,15 @@ class Committer:
                 if time.monotonic() >= deadline:
                     raise row_requests.kept_locked(timeout_s) from None
                 deadline = min(deadline, time.monotonic() + timeout_s)
+                self.state.require_capture()  # The leader needs the keys to find locked rows.
                 executor.reserve_keys()
                 # The leader grants the write lock once the conflicting row locks are released.
                 executor.wait_for_lock(optional=False)
                 continue
             if conflict is None:
                 return
+            if conflict.table:  # The appliers found different rows in the same snapshot.
+                self.state.require_capture()
             # A conflict usually means that the write lock was lost because the leader or the
             # raftnode failed.
             self.state.record_outage()

@@ -237,8 +237,10 @@ class LockedConnection(sqlite3.Connection):
         self._progress_handler = (progress_handler, n) if progress_handler and n > 0 else None
         self.abort_if(self._should_abort)
 
-    def abort_if(self, should_abort: Callable[[], Any] | None) -> None:
+    def abort_if(self, should_abort: Callable[[], Any] | None, frequency: int = 1) -> None:
         """Make SQLite abort a long-running statement as soon as `should_abort` returns true.
+
+        SQLite calls the function `frequency` times in `STEPS_BETWEEN_CHECKS` instructions.
 
         `interrupt()` is unsuitable, because it also aborts all later statements, even ROLLBACK,
         while a query is partially read or a blob is open. FTS5 keeps a blob open until the end of
@@ -246,7 +248,8 @@ class LockedConnection(sqlite3.Connection):
         """
         with self.lock:
             self._should_abort = should_abort
-            handler, steps = self._progress_handler or (should_abort, STEPS_BETWEEN_CHECKS)
+            interval = max(1, STEPS_BETWEEN_CHECKS // frequency)
+            handler, steps = self._progress_handler or (should_abort, interval)
             if handler and should_abort and handler is not should_abort:
                 super().set_progress_handler(lambda: handler() or should_abort(), steps)
             else:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import sqlite3
 import time
 from contextlib import contextmanager
-from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from django.db import OperationalError
@@ -29,12 +28,12 @@ from raftdjango.backends.sqlite3.capture.packing import (
 )
 from raftdjango.backends.sqlite3.cursor import BlindResult
 from raftdjango.backends.sqlite3.history import StatementResult
+from raftdjango.backends.sqlite3.large_changes import LargeChanges
 from raftdjango.backends.sqlite3.local_transaction import Interrupted, LocalState
 from raftdjango.backends.sqlite3.planner import Planner
 from raftdjango.backends.sqlite3.replay import replay
 from raftdjango.backends.sqlite3.row_requests import RowPurpose
 from raftdjango.backends.sqlite3.transaction_state import TransactionState
-from raftdjango.backends.sqlite3.writes import execute_write
 from raftdjango.entries import WaitPolicy
 from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionTooLarge
 from raftdjango.sql.classify import SAVEPOINT_KINDS, WRITE_KINDS, StatementKind
@@ -65,6 +64,7 @@ class Executor:
         self.proposer = proposer
         self.planner = Planner(local, proposer)
         self.packer = Packer(local.capture, lambda: proposer.client)
+        self._large_changes = LargeChanges(local, self.planner, self.packer, lock)
         self.state = TransactionState(local)
         lock.state = self.state
 
@@ -207,7 +207,7 @@ class Executor:
                 size_checks.limiting_values(statement, self.local, bytes_max),
             ):
                 size_checks.check_insert_select_size(statement, self.local, bytes_max)
-                self.packer.run(partial(execute_write, self.local, statement, self.planner))
+                self._large_changes.execute(statement, must_capture=self.state.must_capture)
         except TransactionTooLarge as error:
             self._abort_and_raise(error)
         except PackingFailed as failure:

@@ -216,6 +216,20 @@ class LocalTransaction:
             if self._is_running and self.state is LocalState.WRITING:
                 self._interrupts.append(None)
 
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether `interrupt()` has been called during the running statement."""
+        return bool(self._interrupts)
+
+    @contextmanager
+    def aborting_if(self, should_abort: Callable[[], bool], frequency: int) -> Iterator[None]:
+        """Let `should_abort` decide when to abort a statement. It must check `is_interrupted`."""
+        try:
+            self.connection.abort_if(should_abort, frequency)
+            yield
+        finally:
+            self.connection.abort_if(self._interrupts.__len__)
+
     @contextmanager
     def ignore_probe_errors(self) -> Iterator[None]:
         """Ignore errors from a query that previews a write, since the write will raise them again.

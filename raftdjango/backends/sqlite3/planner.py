@@ -2,7 +2,8 @@
 
 * **Captured rows.** The application process executes the statement under the write lock, and
   triggers record the changed rows. This is the usual plan. `capture/packing.py` and
-  `large_inserts.py` handle transactions with many rows.
+  `large_inserts.py` handle transactions with many rows. If an UPDATE or DELETE turns out to be
+  large, `large_changes.py` stops capturing it and sends a condition instead.
 * **Blind write.** Only the appliers execute the write, when they apply its entry (`blind/`).
   Outside a transaction this requires no lock, and a large `delete()` does not have to send its
   rows.
@@ -117,7 +118,7 @@ class Planner:
         return None if operations is None else BlindPlan(operations)
 
     def _plan_update_or_delete(self, spec: TableSpec, sql: str, values: Row) -> BlindPlan | None:
-        change = by_key.change_by_key(spec, sql, values) or self._change_by_condition(
+        change = by_key.change_by_key(spec, sql, values) or self.change_by_condition(
             spec, sql, values
         )
         if change is None:
@@ -155,7 +156,7 @@ class Planner:
         Return None if the statement matches too few rows or if deleting them could fail.
         """
         local = self._local
-        change = self._change_by_condition(spec, sql, values)
+        change = self.change_by_condition(spec, sql, values)
         if change is None:
             return None
         from_clause = f"FROM {quote(change.table.name)} {change.sql}"
@@ -176,12 +177,15 @@ class Planner:
 
     def _target_table(self, statement: UserStatement) -> TableSpec | None:
         """Return the spec of the statement's table, or None if a blind write is not possible."""
-        keyword = statement.parsed.keyword
-        name = statement.parsed.table
-        if not name or statement.many or type(statement.params) is not tuple:
+        if statement.many or type(statement.params) is not tuple:
             return None
+        return self.blind_write_spec(statement.parsed.keyword, statement.parsed.table)
+
+    def blind_write_spec(self, keyword: str, name: str) -> TableSpec | None:
+        """Return a table's spec if the appliers can execute this kind of statement on it."""
         if (
-            not self._capture.foreign_keys_enabled()
+            not name
+            or not self._capture.foreign_keys_enabled()
             or self._proposer.client.format_version() < WHERE_FORMAT_VERSION
         ):
             return None
@@ -227,7 +231,8 @@ class Planner:
         except sqlite3.Error:
             return True  # Fall back to local execution, which will report the error.
 
-    def _change_by_condition(self, spec: TableSpec, sql: str, values: Row) -> ChangeWhere | None:
+    def change_by_condition(self, spec: TableSpec, sql: str, values: Row) -> ChangeWhere | None:
+        """Convert a statement to an operation that all nodes evaluate identically, if possible."""
         change = change_where(spec, sql, values)
         if change is None or self._local.connection.overrides(ALLOWED_BUILTINS):
             return None

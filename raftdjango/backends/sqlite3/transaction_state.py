@@ -129,6 +129,8 @@ class TransactionState:
         self.has_yielded_in_query = False
         """Whether the transaction has released the write lock because of a long query."""
         self.was_sent_in_chunks = False
+        self.must_capture = False
+        """Whether even large statements must be replicated as rows. See `large_changes.py`."""
         self.sqlite_lock_wait_s = 0.0
         """Total time spent waiting for another connection to release SQLite's own write lock."""
         self._blind_plan: BlindPlan | None = None
@@ -253,6 +255,10 @@ class TransactionState:
     def record_chunked_attempt(self) -> None:
         """Make any further attempt to commit send a single entry while holding the write lock."""
         self.was_sent_in_chunks = True
+
+    def require_capture(self) -> None:
+        """Make any further attempt to commit send every changed row."""
+        self.must_capture = True
 
     # -- Locks ------------------------------------------------------------------------------------
 

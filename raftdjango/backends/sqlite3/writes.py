@@ -109,13 +109,13 @@ def _run_and_check(local: LocalTransaction, statement: UserStatement) -> None:
         # that has no primary key.
         local.run(statement.run)
     elif statement.kind is StatementKind.SCHEMA:
-        with _undoing_on_error(local):
+        with undoing_on_error(local):
             local.run(statement.run)
             local.capture.schema_changed()
             for name in local.guard.created_tables:
                 local.capture.spec(name)
     elif table := table_filled_without_order(statement.sql, local.capture.project.virtual):
-        with _undoing_on_error(local):
+        with undoing_on_error(local):
             local.run(statement.run)
             # A single row needs no order, so an app's migrations still run on a new database.
             if statement.many or local.connection.last_write.changes > 1:
@@ -125,7 +125,8 @@ def _run_and_check(local: LocalTransaction, statement: UserStatement) -> None:
 
 
 @contextmanager
-def _undoing_on_error(local: LocalTransaction) -> Iterator[None]:
+def undoing_on_error(local: LocalTransaction) -> Iterator[None]:
+    """Roll back the changes made in the block if it raises an exception."""
     _run_savepoint_command(local, "SAVEPOINT")
     try:
         yield

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from raftdjango.entries import Table
 
 JOURNAL = "raftdjango_journal"
+CHANGED_ROWS = "raftdjango_changed_rows"
+"""The trigger that lists the rows of a large statement, and the prefix of its temporary tables."""
 
 _READ_ACTIONS = frozenset(
     {sqlite3.SQLITE_READ, sqlite3.SQLITE_SELECT, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
@@ -169,7 +171,7 @@ class Guard:
 
     @contextmanager
     def uncaptured(self) -> Iterator[None]:
-        """Allow writes without capture triggers, for changes that will never be replicated."""
+        """Allow writes without capture triggers, if the caller records or discards the changes."""
         self.compiled_uncaptured_write = True
         self.skips_capture = True
         try:
@@ -259,8 +261,8 @@ class Guard:
             # require PRAGMA writable_schema.
             return sqlite3.SQLITE_OK
         if database == "temp":
-            # The journal is the only writable temporary table, and only triggers may write to it.
-            if table == JOURNAL and trigger is not None:
+            # Only triggers may write to temporary tables, and only to record changed rows.
+            if trigger is not None and (table == JOURNAL or trigger == CHANGED_ROWS):
                 return sqlite3.SQLITE_OK
             return self._deny("Writes to temporary tables cannot be replicated.")
         if table.lower().startswith(PREFIX):

@@ -11,12 +11,13 @@ from __future__ import annotations
 import sqlite3
 import weakref
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
 from django.db import OperationalError
 
 from raftdjango.backends.sqlite3.capture.journal import operations
-from raftdjango.backends.sqlite3.capture.triggers import DELETED, INSERTED, PackedRows
+from raftdjango.backends.sqlite3.capture.triggers import DELETED, INSERTED, UNCAPTURED, PackedRows
 from raftdjango.client import INTERRUPTED
 from raftdjango.entries.packed import PackedOperations, pack
 from raftdjango.exceptions import TransactionTooLarge
@@ -24,7 +25,7 @@ from raftdjango.machine import transaction_memory
 from raftdjango.machine.allocator import release_free_memory
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from raftdjango.backends.sqlite3.capture.triggers import Capture, Journal
     from raftdjango.client import NodeClient
@@ -94,13 +95,21 @@ class Packer:
         """Number of journal rows from previous statements. Tracked only in large transactions."""
         self._measured: tuple[int, int] | None = None
         """The position of the last row measured without packing, and the entry size so far."""
+        self._on_growth: Callable[[], None] | None = None
         # Use a weak reference so that SQLite's callback does not keep the connection alive.
-        checks = _growth_checks(weakref.proxy(self))
-        next(checks)
-        capture.on_growth = checks.__next__
+        capture.on_growth = self.callback(partial(Packer.check_growth, weakref.proxy(self)))
 
-    def run(self, write: Callable[[], None]) -> None:
-        """Execute a write and pack the captured rows. Raise `PackingFailed` if packing fails."""
+    def callback(self, check: Callable[[], None]) -> Callable[[], bool]:
+        """Return an SQLite callback that calls `check`. `run()` reports any exception."""
+        checks = _checks(weakref.proxy(self), check)
+        next(checks)
+        return checks.__next__
+
+    def run(self, write: Callable[[], None], on_growth: Callable[[], None] | None = None) -> None:
+        """Execute a write and pack the captured rows, calling `on_growth` at each growth check.
+
+        Raise `PackingFailed` if packing fails or if `on_growth` raises an exception.
+        """
         if self._is_packing:  # This write must have been started by a signal handler.
             raise OperationalError(INTERRUPTED)
         if self._is_writing:  # This is a nested write from a user-defined SQL function.
@@ -113,18 +122,38 @@ class Packer:
             self._is_large = self._earlier_row_count > 0
         try:
             self._is_writing = True
+            self._on_growth = on_growth
             write()
         except sqlite3.Error:
             if self.failure is None:
                 raise
         finally:
             self._is_writing = False
+            self._on_growth = None
             failure = self.failure
             self.failure = None
         if isinstance(failure, MemoryError):
             raise failure
         if failure is not None:
             raise PackingFailed(failure)
+
+    def append(self, changes: Iterable[Operation], spec_number: int) -> None:
+        """Add operations on one table to the end of the journal. Call this between statements."""
+        capture = self._capture
+        client = self._client()
+        self._pack(capture.read())
+        journal = capture.read()
+        packed = list(journal.packed)
+        size = journal.packed_bytes
+        origins = frozenset({(spec_number, UNCAPTURED)})
+        for change in changes:
+            part = pack([change], capture.positions, client.format_version())
+            size += len(part.data)
+            if size > client.transaction_bytes_max:
+                raise too_large(client.transaction_bytes_max)
+            packed.append(PackedRows(part, journal.length + 1, size, origins))
+        if len(packed) > len(journal.packed):
+            capture.replace_rows(packed)
 
     def operations(self, journal: Journal) -> Sequence[Operation]:
         """Return all operations in the journal, both packed and unpacked."""
@@ -145,6 +174,8 @@ class Packer:
             return  # In a `TestCase`, the triggers also fire for rows that are never replicated.
         try:
             self._is_packing = True
+            if self._on_growth is not None:
+                self._on_growth()
             threshold = min(UNPACKED_BYTES_MAX, self._client().transaction_bytes_max // 4)
             if self._capture.has_grown_by(threshold):
                 self._check_memory_after(threshold)
@@ -215,8 +246,8 @@ class Packer:
         return any(spec.has_actions or spec.update_of is not None for spec in specs)
 
 
-def _growth_checks(packer: Packer) -> Iterator[bool]:
-    """Call `check_growth()` on each iteration, and yield whether the call failed.
+def _checks(packer: Packer, check: Callable[[], None]) -> Iterator[bool]:
+    """Call `check` on each iteration, and yield whether the call failed.
 
     This is a generator so that execution always resumes inside the `try` block. A signal that
     arrives while SQLite is running is handled at the next Python instruction. In a regular
@@ -229,7 +260,7 @@ def _growth_checks(packer: Packer) -> Iterator[bool]:
             while True:
                 yield has_failed
                 has_failed = False
-                packer.check_growth()
+                check()
         except GeneratorExit:
             return
         except BaseException as error:

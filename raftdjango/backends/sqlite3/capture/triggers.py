@@ -94,6 +94,8 @@ packing.
 """
 RAW_TEXT = "T"
 """A pseudo-kind that `Journal.origins()` reports if the journal contains invalid UTF-8 text."""
+UNCAPTURED = "U"
+"""A pseudo-kind in `PackedRows.origins` for a change that was not captured row by row."""
 PACKED = "P"
 """A placeholder for the packed rows. It stores the number of valid items in `Capture._packed`.
 
@@ -455,6 +457,18 @@ class Capture:
                 f" ON main.{quote(spec.name)} BEGIN {body} END"
             )
         self.captured_tables[spec.name] = spec.table
+
+    def uninstall(self, spec: TableSpec) -> int:
+        """Stop capturing a table until a statement needs its triggers. Return its spec number."""
+        self._changed_in_transaction = True
+        if self.captured_tables.pop(spec.name, None):
+            for trigger in schema.objects(self.connection, "trigger", database="temp"):
+                if trigger.table == spec.name:
+                    self.connection.unguarded(f"DROP TRIGGER temp.{quote(trigger.name)}")
+        numbers = [number for number, known_spec in self.specs.items() if known_spec is spec]
+        spec_number = numbers[0] if numbers else next(self._spec_numbers)
+        self.specs[spec_number] = spec
+        return spec_number
 
     def drop_triggers(self) -> None:
         """Drop the capture triggers, which could interfere with DDL or be invalidated by it."""

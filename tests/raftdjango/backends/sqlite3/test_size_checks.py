@@ -5,6 +5,7 @@ from __future__ import annotations
 import cProfile
 import itertools
 import json
+import math
 import signal
 import sqlite3
 import tempfile
@@ -15,8 +16,8 @@ from django.core.management import call_command
 from django.db import DataError, IntegrityError, connection, transaction
 from django.db.models import F
 
-from raftdjango.backends.sqlite3 import history, parameters, size_checks
-from raftdjango.backends.sqlite3.capture import packing, triggers
+from raftdjango.backends.sqlite3 import history, large_changes, parameters, size_checks
+from raftdjango.backends.sqlite3.capture import triggers
 from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
 from raftdjango.entries import Command, encode_command
@@ -237,6 +238,12 @@ def test_a_length_limit_that_the_project_has_set_raises_sqlites_error():
         connection.close()
 
 
+@pytest.fixture
+def always_captured(monkeypatch):
+    monkeypatch.setattr(large_changes, "JOURNAL_ROWS_MIN", math.inf)
+
+
+@pytest.mark.usefixtures("always_captured")
 def test_packing_barely_increases_the_entry_size(monkeypatch, sent):
     def size_of_entry():
         with transaction.atomic():
@@ -248,7 +255,7 @@ def test_packing_barely_increases_the_entry_size(monkeypatch, sent):
 
     monkeypatch.setattr(InProcessClient, "transaction_bytes_max", 2 * LIMIT)
     packed = size_of_entry()
-    monkeypatch.setattr(packing.Packer, "check_growth", lambda self: None)
+    monkeypatch.setattr(triggers.Capture, "has_grown_by", lambda self, size: False)
     assert LIMIT < packed < size_of_entry() * 1.005
 
 
@@ -301,6 +308,7 @@ def test_sql_does_not_notice_the_packing():
         assert select("SELECT last_insert_rowid()") == [(ada.pk,)]
 
 
+@pytest.mark.usefixtures("always_captured")
 def test_packed_rows_are_found_for_their_row_locks():
     insert_texts(1500, "NULL")
     with transaction.atomic():

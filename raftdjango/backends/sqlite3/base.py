@@ -233,6 +233,7 @@ class ReplicatedDatabaseWrapperMixin:
                 connection.execute(pragma)
         cursor: ChunkedCursor = connection.cursor(factory=ChunkedCursor)
         cursor.alias = self.replication.django.alias
+        cursor.proposer = self.replication.proposer
         cursor.database = self.replication.django.path
         cursor.pool = self._iterator_pool
         cursor.pool.in_use.add(cursor)

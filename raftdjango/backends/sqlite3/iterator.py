@@ -6,9 +6,11 @@ come from that transaction, so the cursor reads all of them and spills them to a
 same approach is used if the application has registered functions or collations, because a separate
 connection would not have them.
 
-A streaming iterator may keep its snapshot for hours, for example while its loop saves each row. If
-SQLite's write-ahead log grows too large in the meantime, `long_readers.py` makes the iterator spill
-its remaining rows too. The application receives the same rows either way.
+A streaming iterator may keep its snapshot for hours, and SQLite cannot reuse its write-ahead log in
+the meantime. Each commit then extends the file, and each checkpoint sorts all its frames in vain,
+so writes become steadily slower. `long_readers.py` therefore makes the iterator spill its remaining
+rows too, if its own loop keeps committing or if the log grows too large. The application receives
+the same rows either way.
 """
 
 from __future__ import annotations
@@ -33,11 +35,17 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
     from raftdjango.backends.sqlite3.cursor import Rows
+    from raftdjango.backends.sqlite3.proposer import Proposer
 
 IDLE_CONNECTIONS_MAX = 2
 """Maximum number of idle connections in an `IteratorConnectionPool`."""
 SPILL_FACTOR = 4
 """An iterator spills at most this multiple of the size of the log that it keeps from shrinking."""
+OWN_COMMITS_MAX = 100
+"""Number of commits in an iterator's loop above which the iterator spills its remaining rows.
+
+About this many calls to `save()` fill the log to the size at which SQLite normally reuses it.
+"""
 
 _spills: WeakKeyDictionary[SpillBuffer, int] = WeakKeyDictionary()
 """The size of each temporary file of this process's iterators. Only one thread adds to it."""
@@ -67,8 +75,9 @@ class ChunkedCursor(SQLiteCursorWrapper):
     closes_connection = False
     """Whether `close()` closes the connection instead of returning it to the pool."""
     alias: str
+    proposer: Proposer
     database: str
-    """The path of the database file. The database wrapper sets this attribute and `alias`."""
+    """The path of the database file. The database wrapper sets these three attributes."""
     _chunk_size = 0
     """The size of the application's chunks, or 0 if no further rows can be spilled."""
     _spill: SpillBuffer | None = None
@@ -106,7 +115,9 @@ class ChunkedCursor(SQLiteCursorWrapper):
             # Most results fit in their first chunk, and SQLite then ends the snapshot itself.
             if len(rows) == size and not self._chunk_size:
                 self._chunk_size = size
-                long_readers.watch(self, self.alias)
+                proposer = self.proposer
+                limit = proposer.commit_count + OWN_COMMITS_MAX
+                long_readers.watch(self, self.alias, lambda: proposer.commit_count > limit)
             return rows
 
     def fetchone(self) -> Any:

@@ -27,6 +27,7 @@ from raftdjango.data_dir.drain_request import drain_request_age_s
 from raftdjango.fileio.forks import fork_barrier
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
 logger = logging.getLogger("raftdjango.client")
@@ -52,6 +53,11 @@ class Releasable(Protocol):
         """Release the snapshot if that is possible now. The background thread calls this."""
 
 
+class _Watch(NamedTuple):
+    group_dir: Path
+    is_due: Callable[[], bool]
+
+
 class _Caller(NamedTuple):
     alias: str
     name: str
@@ -68,7 +74,7 @@ class _SlowRead(NamedTuple):
 
 # As in `watchdog.py`, no lock protects these collections, because a signal handler or a forked
 # child could deadlock on it.
-_group_dir_by_reader: dict[weakref.ref[Releasable], Path] = {}
+_watch_by_reader: dict[weakref.ref[Releasable], _Watch] = {}
 _slow_read_by_caller: dict[_Caller, _SlowRead] = {}
 _thread: threading.Thread | None = None
 
@@ -80,11 +86,11 @@ def _group_dir(alias: str) -> Path:
 # -- Releasing snapshots --------------------------------------------------------------------------
 
 
-def watch(reader: Releasable, alias: str) -> None:
-    """Ask a reader to release its snapshot whenever the raftnode requests a drain."""
+def watch(reader: Releasable, alias: str, is_due: Callable[[], bool] = bool) -> None:
+    """Ask a reader to release its snapshot during a drain, and whenever `is_due()` is true."""
     reference = weakref.ref(reader)
-    if reference not in _group_dir_by_reader:
-        _group_dir_by_reader[reference] = _group_dir(alias)
+    if reference not in _watch_by_reader:
+        _watch_by_reader[reference] = _Watch(_group_dir(alias), is_due)
         thread = _thread
         if thread is None or not thread.is_alive():
             _start_thread()
@@ -92,8 +98,8 @@ def watch(reader: Releasable, alias: str) -> None:
 
 def unwatch(reader: Releasable) -> None:
     """Forget a reader that has ended."""
-    if _group_dir_by_reader:
-        _group_dir_by_reader.pop(weakref.ref(reader), None)
+    if _watch_by_reader:
+        _watch_by_reader.pop(weakref.ref(reader), None)
 
 
 def _start_thread() -> None:
@@ -110,22 +116,22 @@ def _run() -> None:
     idle_polls = 0
     while idle_polls < IDLE_POLLS_MAX:
         timer.wait(POLL_INTERVAL_S)
-        idle_polls = 0 if _group_dir_by_reader else idle_polls + 1
-        for reference, group_dir in _group_dir_by_reader.copy().items():
-            _poll(reference, group_dir)
+        idle_polls = 0 if _watch_by_reader else idle_polls + 1
+        for reference, (group_dir, is_due) in _watch_by_reader.copy().items():
+            _poll(reference, is_due=is_due() or drain_request_age_s(group_dir) is not None)
     _thread = None
-    if _group_dir_by_reader:  # A reader may have begun just before this thread unregistered.
+    if _watch_by_reader:  # A reader may have begun just before this thread unregistered.
         _start_thread()
 
 
-def _poll(reference: weakref.ref[Releasable], group_dir: Path) -> None:
+def _poll(reference: weakref.ref[Releasable], *, is_due: bool) -> None:
     if reference() is None:
-        _group_dir_by_reader.pop(reference, None)
-    elif drain_request_age_s(group_dir) is not None and (reader := reference()) is not None:
+        _watch_by_reader.pop(reference, None)
+    elif is_due and (reader := reference()) is not None:
         try:
             reader.release_snapshot()
         except Exception:
-            _group_dir_by_reader.pop(reference, None)
+            _watch_by_reader.pop(reference, None)
             logger.exception("Failed to release a reader's snapshot.")
 
 
@@ -184,4 +190,4 @@ def _current_caller(alias: str) -> _Caller:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_group_dir_by_reader.clear)
+    os.register_at_fork(after_in_child=_watch_by_reader.clear)

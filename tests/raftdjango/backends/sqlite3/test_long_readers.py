@@ -85,6 +85,21 @@ def test_an_iterator_returns_the_rows_of_its_snapshot(group_dir, seed):
     assert [*rows, *iterator] == expected
 
 
+def test_an_iterator_releases_its_snapshot_if_its_loop_keeps_saving(monkeypatch):
+    monkeypatch.setattr(iterator_module, "OWN_COMMITS_MAX", 5)
+    Account.objects.bulk_create(Account(name=f"n{n}") for n in range(30))
+    expected = list(Account.objects.order_by("pk").values_list("name", "balance"))
+    rows = []
+    for account in Account.objects.order_by("pk").iterator(chunk_size=3):
+        rows.append((account.name, account.balance))
+        if len(rows) == 6:
+            assert has_old_snapshot()
+        elif len(rows) == 7:
+            wait_until(lambda: not has_old_snapshot(), "the snapshot to end")
+        Account.objects.update(balance=len(rows))
+    assert rows == expected
+
+
 def test_iterators_leave_half_of_the_free_space(group_dir, monkeypatch):
     Account.objects.bulk_create(Account(name=f"{n:20}") for n in range(300))
     expected = list(Account.objects.order_by("pk").values_list("name"))

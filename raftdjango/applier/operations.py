@@ -15,9 +15,9 @@ back the preceding operations.
 from __future__ import annotations
 
 import sqlite3
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
-from raftdjango.applier import key_leases, legacy, returning, staging
+from raftdjango.applier import key_leases, legacy, returning, row_batches, staging
 from raftdjango.applier.conflicts import (
     ONE_BY_ONE,
     ROW_COUNT_DIFFERS,
@@ -68,6 +68,7 @@ affect which of several errors an apply result reports, so changing it requires 
 version.
 """
 _CAPTURED_TYPES = (Insert, InsertStaged, Update, Delete, ValidatedRead)
+_CHANGE_TYPES = (Update, Delete)
 _APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
 
@@ -148,7 +149,8 @@ class OperationExecutor:
             and self._schema.format_version >= REJECT_FORMAT_VERSION
         )
         rows_max = ROWS_PER_STEP_MAX if is_large else len(operations)
-        for step in _split_into_steps(operations, rows_max):
+
+        def execute_step(step: Sequence[Operation]) -> None:
             first_operation = step[0]
             kind = type(first_operation)
             if _may_increase_highest_key(first_operation):
@@ -161,10 +163,24 @@ class OperationExecutor:
                 if is_large:
                     self._trim_pending_checks(write_set, has_statements=has_statements)
             except SQL_ERRORS as error:
-                self._reset_cursor()
-                if not is_deterministic(error, self._schema.format_version):
-                    raise
-                raise Rejected(_result_for_error(first_operation, error)) from error
+                self._reject(first_operation, error)
+
+        for group in _split_into_groups(operations, rows_max):
+            if len(group) == 1 or type(group[0]) not in _CHANGE_TYPES:
+                execute_step(group)
+            elif not self._execute_batch(group):
+                for operation in group:
+                    execute_step((operation,))
+
+    def _reject(self, operation: Operation, error: Exception) -> NoReturn:
+        """Reject the write-set because of an operation's error, if every node gets that error."""
+        self._raise_unless_deterministic(error)
+        raise Rejected(_result_for_error(operation, error)) from error
+
+    def _raise_unless_deterministic(self, error: Exception) -> None:
+        self._reset_cursor()
+        if not is_deterministic(error, self._schema.format_version):
+            raise error
 
     def _trim_pending_checks(self, write_set: WriteSet, *, has_statements: bool) -> None:
         """Limit the memory used by the pending foreign key checks of a large write-set."""
@@ -177,9 +193,7 @@ class OperationExecutor:
         try:
             violated_key = self._checks.first_violation(self._cursor)
         except sqlite3.Error as error:  # Reading a generated column can fail.
-            self._reset_cursor()
-            if not is_deterministic(error, self._schema.format_version):
-                raise
+            self._raise_unless_deterministic(error)
             raise operational_error(result_message(error)) from error
         if violated_key:
             has_captured_rows = any(has_operation(write_set, kind) for kind in _CAPTURED_TYPES)
@@ -214,10 +228,12 @@ class OperationExecutor:
 
     def _execute_inserts(self, operations: Sequence[Insert]) -> None:
         sql = self._table_sql.get(operations[0].table)
-        count = self._insert_rows(sql.insert_row, [operation.row for operation in operations])
+        rows = [operation.row for operation in operations]
+        count = self._insert_rows(sql.insert_row, rows)
         self._record_captured_write(sql, count, len(operations))
         if sql.outgoing:
-            rows = [self._with_generated_columns(sql, operation.row) for operation in operations]
+            if sql.generated:
+                rows = [self._with_generated_columns(sql, row) for row in rows]
             self._checks.record_written(sql, rows)
 
     def _insert_staged(self, operation: InsertStaged) -> None:
@@ -234,6 +250,31 @@ class OperationExecutor:
         )
         self._record_captured_write(sql, count, operation.count)
         self._checks.record_written(sql, [sql.pad_row(positions, row) for row in rows])
+
+    def _execute_batch(self, operations: Sequence[Any]) -> bool:
+        """Execute updates or deletes as in `row_batches.py`, or do nothing and return False."""
+        if len(operations) < row_batches.ROWS_MIN or not self._schema.is_exact:
+            return False
+        try:
+            sql = self._table_sql.get(operations[0].table)
+            if not row_batches.qualifies(self._cursor, sql, operations):
+                return False
+        except SQL_ERRORS as error:
+            self._raise_unless_deterministic(error)
+            return False
+        try:
+            for operation in operations:
+                if type(operation) is Delete:
+                    self._cursor.execute(sql.delete_by_key, operation.key)
+                elif operation.changes:
+                    columns, values = zip(*operation.changes)  # noqa: B905 - `strict` is slow
+                    self._cursor.execute(sql.update(columns), values + operation.key)
+                else:
+                    continue
+                self.changed_tables.add(sql.table.name)
+        except SQL_ERRORS as error:
+            self._reject(operation, error)
+        return True
 
     def _update(self, operation: Update) -> None:
         sql = self._table_sql.get(operation.table)
@@ -423,19 +464,23 @@ def _references_affected_by_update(sql: TableSql, columns: Sequence[int]) -> lis
     return [reference for reference in sql.outgoing if not affected.isdisjoint(reference.positions)]
 
 
-def _split_into_steps(operations: Iterable[Operation], rows_max: int) -> Iterator[list[Operation]]:
-    """Split operations into steps, each of which is a single operation or a run of inserts.
+def _split_into_groups(operations: Iterable[Operation], rows_max: int) -> Iterator[list[Operation]]:
+    """Split operations into groups of similar operations. A group of inserts forms one step.
 
-    Up to `rows_max` consecutive inserts form one step if they use the same SQL.
+    A group has at most `rows_max` inserts, or as many updates or deletes as fit in a batch.
     """
-    step: list[Operation] = []
+    group: list[Operation] = []
+    size_max = 0
     for operation in operations:
-        if step and not (len(step) < rows_max and _have_same_sql(step[0], operation)):
-            yield step
-            step = []
-        step.append(operation)
-    if step:
-        yield step
+        if len(group) < size_max and _are_similar(group[0], operation):
+            group.append(operation)
+            continue
+        if group:
+            yield group
+        group = [operation]
+        size_max = row_batches.ROWS_MAX if type(operation) in _CHANGE_TYPES else rows_max
+    if group:
+        yield group
 
 
 def _may_increase_highest_key(operation: Operation) -> bool:
@@ -447,10 +492,10 @@ def _may_increase_highest_key(operation: Operation) -> bool:
     return isinstance(operation, (Insert, InsertStaged, Statement))
 
 
-def _have_same_sql(first_operation: Operation, other: Operation) -> bool:
-    """Return whether two inserts differ only in their values."""
-    if isinstance(first_operation, Insert):
-        return isinstance(other, Insert) and other.table is first_operation.table
+def _are_similar(first_operation: Operation, other: Operation) -> bool:
+    """Return whether two captured changes or two blind inserts differ only in their values."""
+    if isinstance(first_operation, (Insert, Update, Delete)):
+        return type(other) is type(first_operation) and other.table is first_operation.table
     return (
         isinstance(first_operation, BlindInsert)
         and isinstance(other, BlindInsert)

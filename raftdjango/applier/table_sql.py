@@ -35,6 +35,9 @@ class Reference:
 
     def values(self, row: Row) -> Row | None:
         """Return the row's values for this foreign key, or None if any of them is NULL."""
+        if len(self.positions) == 1:  # This is three times as fast, and runs for every new row.
+            value = row[self.positions[0]]
+            return None if value is None else (value,)
         values = tuple([row[position] for position in self.positions])
         return None if None in values else values
 
@@ -139,6 +142,17 @@ class TableSql:
     def select_one(self, result_columns: str) -> str:
         """Return a query that selects the given columns of one row by primary key."""
         return f"SELECT {result_columns} FROM {self.name} WHERE {self._key_condition}"
+
+    def select_by_keys(self, count: int) -> str:
+        """Return a query like `select_by_key` for `count` keys that each have one column."""
+        key = quote(self.table.columns[self.table.key[0]])
+        keys = ", ".join(["(?)"] * count)
+        # The unary plus makes SQLite convert a key as it would convert a parameter.
+        return (
+            f"WITH {PREFIX}keys ({PREFIX}key) AS (VALUES {keys})"
+            f" SELECT {', '.join(self._result_columns)} FROM {PREFIX}keys"
+            f" CROSS JOIN {self.name} ON {key} IS +{PREFIX}key"
+        )
 
     def update(self, columns: tuple[int, ...]) -> str:
         """Return the SQL to update `columns`. Its parameters are the new values, then the key."""

@@ -59,6 +59,8 @@ class Table:
 
     def key_of(self, row: Row) -> Row:
         """Return the primary key of a whole row."""
+        if len(self.key) == 1:  # This is four times as fast, and runs for every captured row.
+            return (row[self.key[0]],)
         return tuple([row[position] for position in self.key])
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 from itertools import groupby, repeat
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.entries import entry_pb2 as pb
@@ -28,7 +28,7 @@ from raftdjango.entries.errors import MalformedCommand
 from raftdjango.entries.rows import (
     DIGEST_BYTES,
     PARAMETERS_MAX,
-    iterate_rows,
+    iterate_batches,
     pack_row,
     pack_rows,
     unpack_row,
@@ -65,6 +65,7 @@ _HEADER_FIELDS = ("columns", "returning", "returning_names", "expected_rows", "w
 The corresponding protobuf fields have the same names.
 """
 _get_header_fields = attrgetter(*_HEADER_FIELDS)
+_get_value = itemgetter(1)
 NOW_LENGTH = len("2026-01-01 00:00:00.000")
 
 
@@ -112,20 +113,17 @@ def _group_into_runs(
     operations: Sequence[Operation], run_length_min: int
 ) -> Iterator[Sequence[Operation]]:
     """Split the operations into groups, each of which is either a run or a single operation."""
-    for run_key, run in groupby(operations, _run_key):
-        candidates = list(run)
-        if run_key[0] in _RUN_KINDS and len(candidates) >= run_length_min:
-            yield candidates
-        else:
-            yield from ((operation,) for operation in candidates)
+    for kind, same_kind in groupby(operations, type):
+        for _, run in groupby(same_kind, _RUN_KEYS.get(kind, type)):
+            candidates = list(run)
+            if kind in _RUN_KINDS and len(candidates) >= run_length_min:
+                yield candidates
+            else:
+                yield from zip(candidates)
 
 
-def _run_key(operation: Operation) -> tuple[type, int, tuple[int, ...]]:
-    """Return a grouping key. Operations with equal keys can be part of the same run."""
-    columns: tuple[int, ...] = ()
-    if type(operation) is Update:
-        columns = tuple([position for position, _ in operation.changes])
-    return type(operation), id(getattr(operation, "table", None)), columns
+def _update_run_key(operation: Update) -> tuple[Any, ...]:
+    return operation.table, *dict(operation.changes)
 
 
 def _encode_run(run: Sequence[Any], message: pb.Operation) -> None:
@@ -140,7 +138,7 @@ def _encode_run(run: Sequence[Any], message: pb.Operation) -> None:
     message.before = b"".join([operation.before for operation in run])
     if isinstance(first, Update) and first.changes:
         message.columns.extend([position for position, _ in first.changes])
-        message.new = pack_rows([[value for _, value in operation.changes] for operation in run])
+        message.new = pack_rows([[*map(_get_value, operation.changes)] for operation in run])
 
 
 def _decode_run(message: pb.Operation, tables: Sequence[Table]) -> Iterator[Operation]:
@@ -176,23 +174,25 @@ def _decode_update_or_delete_run(
         new_rows = _decode_run_rows(message.new, count, width, table)
     else:
         new_rows = repeat((), count)
-    for key, digest, row in zip(keys, digests, new_rows, strict=True):
+    # Parsing the `strict` argument for each row would take as long as building the operation.
+    changes = map(tuple, map(zip, repeat(columns), new_rows))
+    for key, digest, row_changes in zip(keys, digests, changes, strict=True):
         if kind == DELETE:
             yield Delete(table, key, digest)
         else:
-            yield Update(table, key, digest, tuple(zip(columns, row, strict=True)))
+            yield Update(table, key, digest, row_changes)
 
 
 def _decode_run_rows(data: bytes, count: int, width: int, table: Table) -> Iterator[Row]:
     """Yield exactly `count` rows of `width` values each, or raise `MalformedCommand`."""
     remaining = count
-    for row in iterate_rows(data, width):
-        if len(row) != width:
+    for rows in iterate_batches(data, width):
+        if set(map(len, rows)) != {width}:
             raise MalformedCommand(f"A row for table {table.name!r} has too few values.")
-        remaining -= 1
+        remaining -= len(rows)
         if remaining < 0:
             break
-        yield row
+        yield from rows
     if remaining:
         raise MalformedCommand(
             f"The number of rows for table {table.name!r} does not match the declared count."
@@ -312,6 +312,12 @@ def _encode_insert_staged(operation: InsertStaged, message: pb.Operation) -> Non
 
 
 _RUN_KINDS: dict[type, pb.Operation.Kind] = {Insert: INSERT, Update: UPDATE, Delete: DELETE}
+_RUN_KEYS: dict[type, Callable[[Any], object]] = {
+    Insert: attrgetter("table"),
+    Update: _update_run_key,
+    Delete: attrgetter("table"),
+}
+"""For each kind, a function whose result is equal for operations that can form a run."""
 _ENCODERS: dict[type, Callable[..., None]] = {
     Insert: _encode_insert,
     Update: _encode_update,

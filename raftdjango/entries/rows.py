@@ -56,11 +56,11 @@ def pack_rows(rows: Sequence[Sequence[Value]]) -> bytes:
     if not STORAGE_TYPES.issuperset(map(type, chain.from_iterable(rows))):
         rows = list(map(storage_row, rows))
     packed = list(map(msgpack.Packer().pack, rows))
-    if any(
-        map(_has_oversized_integer, compress(rows, map(_OVERSIZED_INTEGER_PATTERN.search, packed)))
-    ):
+    data = b"".join(packed)
+    suspects = compress(rows, map(_OVERSIZED_INTEGER_PATTERN.search, packed))
+    if _OVERSIZED_INTEGER_PATTERN.search(data) and any(map(_has_oversized_integer, suspects)):
         raise OverflowError("An integer does not fit in 64 bits.")
-    return b"".join(packed)
+    return data
 
 
 def unpack_row(data: bytes, columns_max: int = COLUMNS_MAX) -> Row:
@@ -92,6 +92,11 @@ def unpack_rows(data: bytes, columns_max: int) -> tuple[Row, ...]:
 
 def iterate_rows(data: bytes, columns_max: int) -> Iterator[Row]:
     """Decode the result of `pack_rows()` lazily, without keeping all rows in memory."""
+    return chain.from_iterable(iterate_batches(data, columns_max))
+
+
+def iterate_batches(data: bytes, columns_max: int) -> Iterator[list[Row]]:
+    """Decode the result of `pack_rows()` in short lists of rows, or raise `MalformedCommand`."""
     unpacker = msgpack.Unpacker(
         use_list=False,
         max_buffer_size=max(len(data), 1),
@@ -115,7 +120,7 @@ def iterate_rows(data: bytes, columns_max: int) -> Iterator[Row]:
         if set(map(type, batch)) != {tuple}:
             raise MalformedCommand("A row is not an array.")
         _validate_values(list(chain.from_iterable(batch)), data[start:end])
-        yield from batch
+        yield batch
 
 
 def _has_oversized_integer(row: Sequence[Any]) -> bool:
@@ -132,9 +137,13 @@ def _validate_values(values: Sequence[Any], packed: bytes) -> None:
         raise MalformedCommand("A row contains an integer that does not fit in 64 bits.")
 
 
-def row_digest(row: Sequence[Value]) -> bytes:
-    """Return a 16-byte digest of a row. Rows with equal digests have the same values and types."""
-    return blake2b(pack_row(row), digest_size=DIGEST_BYTES).digest()
+def row_digest(row: Row) -> bytes:
+    """Return a 16-byte digest of a row. Rows with equal digests have the same values and types.
+
+    The row must have been read from SQLite, so it needs none of the checks in `pack_row()`.
+    """
+    packed = msgpack.Packer(buf_size=_BUFFER_BYTES).pack(row)
+    return blake2b(packed, digest_size=DIGEST_BYTES).digest()
 
 
 def rows_digest(rows: Iterable[Row]) -> bytes:

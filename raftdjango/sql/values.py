@@ -28,6 +28,7 @@ STORAGE_TYPES = frozenset({type(None), int, float, str, bytes})
 INTEGER_MIN = -(2**63)
 INTEGER_MAX = 2**63 - 1
 _ALWAYS_BINDABLE_TYPES = STORAGE_TYPES - {int, float}
+_SIZED_TYPES = frozenset({str, bytes})
 
 # Possessive quantifiers prevent quadratic backtracking on a long run of digits.
 _NUMBER_PATTERN = re.compile(
@@ -119,7 +120,7 @@ def _bound_value(value: Any) -> Value:
 
 def size_of(values: Sequence[Any]) -> int:
     """Estimate the number of bytes that the values occupy in a log entry."""
-    return len(values) + sum([len(value) for value in values if type(value) in {str, bytes}])
+    return len(values) + sum([len(value) for value in values if type(value) in _SIZED_TYPES])
 
 
 # Conversion from SQLite to Python ----------------------------------------------------------------

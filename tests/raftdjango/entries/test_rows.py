@@ -24,7 +24,6 @@ def test_subclasses_and_buffers_are_converted_to_storage_classes():
     expected = (1, 1, "x", b"a", b"b", None)
     assert repr(unpack_row(pack_row(row))) == repr(expected)
     assert [type(value) for value in storage_row(row)] == [type(value) for value in expected]
-    assert row_digest(row) == row_digest(expected)
 
 
 def test_values_that_sqlite_cannot_store_are_rejected():

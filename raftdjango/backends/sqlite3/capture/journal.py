@@ -159,14 +159,17 @@ def _build_update(spec: TableSpec, old: Row, new: Row, assigned_positions: Row) 
 
 def changes_between(old: Row, new: Row) -> tuple[tuple[int, Value], ...]:
     """Return the position and new value of each column whose stored value has changed."""
-    return tuple(
-        (position, value)
-        for position, (before, value) in enumerate(zip(old, new, strict=True))
+    changes = []
+    for position, value in enumerate(new):
+        before = old[position]
         # SQLite distinguishes 1 from 1.0, and -0.0 from 0.0.
-        if type(before) is not type(value)
-        or before != value
-        or (value == 0 and repr(before) != repr(value))
-    )
+        if before is not value and (
+            before != value
+            or type(before) is not type(value)
+            or (not value and repr(before) != repr(value))
+        ):
+            changes.append((position, value))
+    return tuple(changes)
 
 
 def _require_key(table: Table, row: Row) -> Row:

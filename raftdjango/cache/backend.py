@@ -29,7 +29,7 @@ from raftdjango.client.consistency_scopes import is_explicitly_local, unchecked
 from raftdjango.exceptions import CommitUncertain
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from raftdjango.cache.tables import CacheWriter
 
@@ -180,7 +180,7 @@ class ReplicatedCache(RedisMethods):
         fitting = {key: data for key, data in values.items() if data is not None}
         if deleted := values.keys() - fitting.keys():
             self._store_all(dict.fromkeys(deleted, b""), timeout=0, is_fill=is_fill)
-        for batch in _batches(fitting):
+        for batch in tables.split_by_size(fitting, BATCH_BYTES_MAX):
             self._database.store(batch, partial(self._expiry, timeout), is_fill=is_fill)
 
     def get_or_set(
@@ -337,20 +337,15 @@ class ReplicatedCache(RedisMethods):
         """Delete an entry. Return whether the entry existed."""
         full_key = self.make_and_validate_key(key, version)
         self._failures.cancel_pending_pages()
-        return self._database.write(lambda writer: writer.remove(full_key))
+        return bool(self._database.write(lambda writer: writer.remove(full_key)))
 
     @unfenced()
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Delete several entries in one transaction."""
         full_keys = [self.make_and_validate_key(key, version) for key in keys]
-
-        def discard_all(writer: CacheWriter) -> None:
-            for key in full_keys:
-                writer.discard(key)
-
         if full_keys:
             self._failures.cancel_pending_pages()
-            self._database.write(discard_all)
+            self._database.write(lambda writer: writer.discard(*full_keys))
 
     @unfenced()
     def clear(self) -> None:
@@ -444,18 +439,3 @@ def _load_or_miss(key: str, data: bytes | None) -> Any:
     if value is _MISSING:
         refills.count_as_miss(key)
     return value
-
-
-def _batches(values: dict[str, bytes]) -> Iterator[dict[str, bytes]]:
-    """Split entries into batches that are small enough for one transaction each."""
-    batch: dict[str, bytes] = {}
-    size = 0
-    for key, data in values.items():
-        batch[key] = data
-        size += tables.entry_size(key, data)
-        if size >= BATCH_BYTES_MAX:
-            yield batch
-            batch = {}
-            size = 0
-    if batch:
-        yield batch

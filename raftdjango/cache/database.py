@@ -242,12 +242,11 @@ class CacheDatabase:
                     "The value was not cached, because it may have been computed from data that a "
                     "restore has just replaced. Nothing was written. Try again."
                 )
-            for key, value in values.items():
-                if writer.has_replaced_data:
-                    log_dropped_value(Reason.RESTORED, is_fill=is_fill)
-                    writer.discard(key)
-                else:
-                    writer.put(key, value, expiry())
+            if writer.has_replaced_data:
+                log_dropped_value(Reason.RESTORED, is_fill=is_fill)
+                writer.discard(*values)
+            else:
+                writer.put_many(values, expiry())
 
         if not self._write_blindly(plan, set(map(marks.bucket_of, values))):
             self.write(put_all)

@@ -189,10 +189,10 @@ def _next_batch(entries: Iterator[tuple[str, int]]) -> list[str]:
     for key, size in entries:
         keys.append(key)
         total_size += size
-        if total_size >= DELETION_BYTES_MAX or len(keys) >= SCAN_ROWS:
+        if total_size >= DELETION_BYTES_MAX or len(keys) >= tables.KEYS_PER_STATEMENT:
             break
     return keys
 
 
 def _remove_keys(keys: list[str], writer: CacheWriter) -> int:
-    return sum(writer.remove(key) for key in keys)
+    return writer.remove(*keys)

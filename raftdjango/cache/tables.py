@@ -14,7 +14,7 @@ may free too little space, which later writes correct.
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError
@@ -26,11 +26,13 @@ from raftdjango.cache.options import Options
 from raftdjango.system_tables.cache import CLEAR_SQL, SCHEMA
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
     from django.db.backends.utils import CursorWrapper
 
     from raftdjango.transaction.positions import Position
+
+T = TypeVar("T")
 
 SELECT_VALUE = (
     "SELECT value FROM raft_cache "
@@ -47,6 +49,7 @@ EXPIRED_ROWS_PER_WRITE = 2
 """Number of expired entries that each stored entry removes even if the cache is not full."""
 SHRINK_BYTES_PER_WRITE = 16 * 1024
 """Extra space that a write frees if the cache exceeds its limit, as when `MAX_BYTES` is lowered."""
+KEYS_PER_STATEMENT = 500
 
 
 class EntryRow(NamedTuple):
@@ -83,6 +86,21 @@ def new_row(namespace: str, key: str, value: bytes, expires: float | None) -> En
     return EntryRow(namespace, key, size, int(size > SMALL_ENTRY_BYTES_MAX), now(), expires, value)
 
 
+def split_by_size(values: Mapping[str, bytes], size_bytes: int) -> Iterator[dict[str, bytes]]:
+    """Split entries into batches. A batch ends once it has reached the given size."""
+    batch: dict[str, bytes] = {}
+    size = 0
+    for key, value in values.items():
+        batch[key] = value
+        size += entry_size(key, value)
+        if size >= size_bytes:
+            yield batch
+            batch = {}
+            size = 0
+    if batch:
+        yield batch
+
+
 def raise_unless_missing_table(error: Exception) -> None:
     """Raise a statement's error, unless it only means that the cache's tables do not exist yet."""
     message = str(error)
@@ -115,6 +133,7 @@ class CacheWriter:
         self._cursor = cursor
         self._namespace = options.namespace
         self._max_bytes = options.max_bytes
+        self._entry_bytes_max = options.entry_bytes_max
         self.read_buckets: set[int] = set()
         """The buckets of the keys on which the operation's result depends (see `marks.py`)."""
         self.written_buckets: set[int] = set()
@@ -151,19 +170,29 @@ class CacheWriter:
 
     def put(self, key: str, value: bytes, expires: float | None) -> None:
         """Store an entry, and evict other entries if it does not fit."""
-        self.discard(key)
+        self.put_many({key: value}, expires)
+
+    def put_many(self, values: Mapping[str, bytes], expires: float | None) -> None:
+        """Store entries, and evict other entries if they do not fit."""
+        self.discard(*values)
         if expires is not None and expires <= now():
             return
-        row = new_row(self._namespace, key, value, expires)
-        self._make_room(row.size)
+        # The values may exceed the whole cache, so a later batch can evict an earlier batch.
+        for batch in split_by_size(values, self._entry_bytes_max):
+            self._insert([new_row(self._namespace, *entry, expires) for entry in batch.items()])
+
+    def _insert(self, rows: list[EntryRow]) -> None:
+        size = sum(row.size for row in rows)
+        large_bytes = sum(row.size for row in rows if row.is_large)
+        self._make_room(size, expired_rows=EXPIRED_ROWS_PER_WRITE * len(rows))
         sql = "INSERT INTO raft_cache VALUES (%s, %s, %s, %s, %s, %s, %s)"
-        executemany_untraced(self._cursor, sql, [tuple(row)])
+        executemany_untraced(self._cursor, sql, list(map(tuple, rows)))
         self._query(
             "INSERT INTO raft_cache_usage VALUES (%s, %s, %s) ON CONFLICT (namespace) DO UPDATE "
             "SET small_bytes = small_bytes + excluded.small_bytes, "
             "large_bytes = large_bytes + excluded.large_bytes",
-            0 if row.is_large else row.size,
-            row.size if row.is_large else 0,
+            size - large_bytes,
+            large_bytes,
         )
 
     def add(self, key: str, value: bytes, expires: float | None, *, is_fill: bool) -> bool:
@@ -187,7 +216,7 @@ class CacheWriter:
     def touch(self, key: str, expires: float | None) -> bool:
         """Change an entry's expiry time. Return False if the entry is missing or has expired."""
         if expires is not None and expires <= now():
-            return self.remove(key)
+            return bool(self.remove(key))
         self.read_buckets.add(marks.bucket_of(key))
         self.written_buckets.add(marks.bucket_of(key))
         self._cursor.execute(
@@ -204,22 +233,23 @@ class CacheWriter:
             [now() + PIN_OFFSET_S, self._namespace, key],
         )
 
-    def remove(self, key: str) -> bool:
-        """Delete an entry. Return False if the entry was missing or had expired."""
-        self.read_buckets.add(marks.bucket_of(key))
+    def remove(self, *keys: str) -> int:
+        """Delete up to `KEYS_PER_STATEMENT` entries, and return how many were unexpired."""
+        self.read_buckets.update(map(marks.bucket_of, keys))
         rows = self._query(
-            "SELECT 1 FROM raft_cache "
-            "WHERE namespace = %s AND name = %s AND (expires IS NULL OR expires > %s)",
-            key,
+            f"SELECT 1 FROM raft_cache WHERE namespace = %s AND {_is_in('name', keys)} "  # noqa: S608
+            "AND (expires IS NULL OR expires > %s)",
+            *keys,
             now(),
         )
-        self.discard(key)
-        return bool(rows)
+        self.discard(*keys)
+        return len(rows)
 
-    def discard(self, key: str) -> None:
-        """Delete an entry if it exists. Unlike `remove()`, this cannot cause a conflict."""
-        self.written_buckets.add(marks.bucket_of(key))
-        self._delete_where("name = %s", key)
+    def discard(self, *keys: str) -> None:
+        """Delete the entries that exist. Unlike `remove()`, this cannot cause a conflict."""
+        self.written_buckets.update(map(marks.bucket_of, keys))
+        for batch in _split_by_count(keys):
+            self._delete_where(_is_in("name", batch), *batch)
 
     def remove_all(self) -> None:
         """Delete all entries in the namespace."""
@@ -279,29 +309,33 @@ class CacheWriter:
             )
 
     def _delete_where(self, condition: str, *params: Any) -> None:
-        """Delete the entry that matches `condition`, and subtract its size from the totals."""
+        """Delete the entries that match `condition`, and subtract their sizes from the totals."""
         self._query(
-            "UPDATE raft_cache_usage SET small_bytes = small_bytes - iif(is_large, 0, size), "  # noqa: S608
-            "large_bytes = large_bytes - iif(is_large, size, 0) FROM raft_cache "
-            "WHERE raft_cache_usage.namespace = raft_cache.namespace "
-            f"AND raft_cache.namespace = %s AND {condition}",
+            "UPDATE raft_cache_usage SET small_bytes = small_bytes - deleted.small, "  # noqa: S608
+            "large_bytes = large_bytes - deleted.large FROM ("
+            "SELECT namespace, sum(size * (1 - is_large)) AS small, sum(size * is_large) AS large "
+            f"FROM raft_cache WHERE namespace = %s AND {condition} GROUP BY namespace) AS deleted "
+            "WHERE raft_cache_usage.namespace = deleted.namespace",
             *params,
         )
         self._query(f"DELETE FROM raft_cache WHERE namespace = %s AND {condition}", *params)  # noqa: S608
 
     # -- Eviction ------------------------------------------------------------------------------
 
-    def _make_room(self, size: int) -> None:
-        """Free space for a new entry. The work depends on `size`, not on the size of the cache."""
+    def _make_room(self, size: int, *, expired_rows: int) -> None:
+        """Free space for new entries. The work depends on `size`, not on the size of the cache."""
         while True:
             eviction = Eviction(self._query_without_replay, self._namespace, now())
             target = max(self._max_bytes, eviction.total_bytes - SHRINK_BYTES_PER_WRITE) - size
-            if eviction.choose(target, expired_rows=EXPIRED_ROWS_PER_WRITE):
+            if eviction.choose(target, expired_rows):
                 break
             self._recount()
-        for victim in eviction.expired + eviction.oldest:
+        for victims in _split_by_count(eviction.expired + eviction.oldest):
+            keys = [victim.key for victim in victims]
             # A replay must not delete a newer entry, such as a lock that another process has taken.
-            self._delete_where("name = %s AND written = %s", victim.key, victim.written)
+            times = [victim.written for victim in victims]
+            condition = f"{_is_in('name', keys)} AND {_is_in('written', times)}"
+            self._delete_where(condition, *keys, *times)
 
     def _recount(self) -> None:
         self._query(
@@ -323,3 +357,12 @@ class CacheWriter:
         rows = list(self._cursor.fetchall())
         self._cursor.db.replication.transaction.forget_query(self._cursor.recorded_result)
         return rows
+
+
+def _split_by_count(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    for start in range(0, len(items), KEYS_PER_STATEMENT):
+        yield items[start : start + KEYS_PER_STATEMENT]
+
+
+def _is_in(column: str, values: Collection[object]) -> str:
+    return f"{column} IN ({', '.join(['%s'] * len(values))})"

@@ -1,11 +1,13 @@
 """The cache's size limit and the order of eviction."""
 
+from random import Random
+
 import pytest
 from django.core.cache import caches
 from django.db import connections
 from django.test.utils import CaptureQueriesContext
 
-from raftdjango.cache import ReplicatedCache
+from raftdjango.cache import ReplicatedCache, tables
 from tests.raftdjango.cache.tables import PAGE, query, store_pages, used_bytes
 
 pytestmark = [pytest.mark.extended, pytest.mark.django_db(databases=["other"])]
@@ -20,6 +22,41 @@ def test_a_few_hundred_keys_evict_nothing(cache):
     values = {f"key{number}": number for number in range(600)}
     cache.set_many(values)
     assert cache.get_many(values) == values
+
+
+def test_the_number_of_statements_does_not_follow_the_number_of_keys(cache, clock):
+    def count_statements(size):
+        cache.clear()
+        values = {f"key{number}": number for number in range(size)}
+        with CaptureQueriesContext(connections["other"]) as captured:
+            cache.set_many({f"old{key}": 0 for key in values}, 5)
+            clock.seconds += 5
+            cache.set_many(values)
+            cache.delete_many(list(values)[::2])
+            assert cache.delete_pattern("key*") == size // 2
+        return len(captured)
+
+    assert count_statements(4) == count_statements(12)
+
+
+def test_writes_of_many_keys_keep_the_totals_and_the_limit(small, clock, monkeypatch):
+    monkeypatch.setattr(tables, "KEYS_PER_STATEMENT", 7)
+    random = Random(1)
+    keys = [f"key{number}" for number in range(100)]
+    latest = {}
+    for _ in range(15):
+        clock.seconds += 1
+        chosen = random.sample(keys, random.randint(1, 60))
+        values = {key: random.randbytes(random.choice([10, 500, 4000])) for key in chosen}
+        small.set_many(values, random.choice([2, None]))
+        assert small.get(chosen[-1]) == values[chosen[-1]]
+        deleted = random.sample(keys, 20)
+        small.delete_many(deleted)
+        latest |= values | dict.fromkeys(deleted)
+        assert small.get_many(keys).items() <= latest.items()
+        assert used_bytes() <= 65536
+        large = query("SELECT ifnull(sum(size), 0) FROM raft_cache WHERE is_large")
+        assert query("SELECT large_bytes FROM raft_cache_usage") == large
 
 
 def test_the_oldest_pages_are_evicted_and_an_older_lock_is_kept(small, clock):
@@ -73,6 +110,7 @@ def test_an_evicting_write_neither_scans_nor_sorts_the_entries(small, clock):
     store_pages(small, 10, clock)
     with CaptureQueriesContext(connections["other"]) as captured:
         small.add("new", PAGE)
+        small.set_many({"page8": PAGE, "page9": PAGE, **dict.fromkeys("abc", PAGE[:1500])})
     statements = [item["sql"] for item in captured if "FROM raft_cache " in item["sql"]]
     steps = [row[3] for sql in statements for row in query(f"EXPLAIN QUERY PLAN {sql}")]
     assert any("raft_cache_written" in step for step in steps)
@@ -80,6 +118,8 @@ def test_an_evicting_write_neither_scans_nor_sorts_the_entries(small, clock):
 
 
 def searches_index(step):
+    if step.startswith(("MATERIALIZE", "CO-ROUTINE")) or "deleted" in step:
+        return True  # The subquery that adds up the deleted sizes has a single row.
     if step.startswith("SEARCH") and "raft_cache_usage" in step:
         return True  # This table has one row for each namespace.
     return step.startswith("SEARCH") and "(namespace=? AND " in step

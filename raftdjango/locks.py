@@ -76,6 +76,7 @@ GRACE_PROBES_MIN = 5
 POLL_INTERVAL_S = 0.05
 HANDOVER_S = 0.02
 """The typical time in which a lock passes to the next waiter, even if its holder does nothing."""
+POLL_INTERVAL_S_MIN = 0.002
 
 FLOOR = "raftdjango: highest deleted token"
 OFFSET = "raftdjango: token offset"
@@ -106,6 +107,7 @@ class HeldLock(fences.Fence):
         super().__init__(name, using=using)
         self.lease_s = lease_s
         self._slots_ahead = 0
+        self._slots_ahead_max = 0
 
     # -- Methods for the lock holder -----------------------------------------------------------
 
@@ -179,6 +181,7 @@ class HeldLock(fences.Fence):
         if not queue or queue.pop().token != self.token:
             self._raise_lost()
         self._slots_ahead = len(queue)
+        self._slots_ahead_max = max(self._slots_ahead_max, len(queue))
         if grace is not None:
             grace.advance(queue)
         return all(
@@ -186,9 +189,15 @@ class HeldLock(fences.Fence):
             for slot in queue
         )
 
-    def _poll_interval_s(self) -> float:
-        """Return the time until the next `is_first()`. A slot far from the front polls rarely."""
-        return max(POLL_INTERVAL_S, HANDOVER_S * self._slots_ahead)
+    def _poll_interval_s(self, waited_s: float) -> float:
+        """Return the time until the next `is_first()`. A slot far from the front polls rarely.
+
+        The lock stands idle from its release until the next waiter polls. In a queue that moves
+        quickly, a waiter therefore sleeps for only half of the wait that it still expects.
+        """
+        turn_s = waited_s / (self._slots_ahead_max - self._slots_ahead + 1)
+        longest_s = max(POLL_INTERVAL_S, HANDOVER_S * self._slots_ahead)
+        return max(POLL_INTERVAL_S_MIN, min(turn_s * self._slots_ahead / 2, longest_s))
 
     def is_taken(self) -> bool:
         """Return whether the local database shows an unexpired slot in the lock's queue."""
@@ -417,7 +426,8 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
 
     @untraced()
     def _wait(self, held: HeldLock) -> None:
-        deadline = math.inf if self.timeout is None else time.monotonic() + self.timeout
+        started_at = time.monotonic()
+        deadline = math.inf if self.timeout is None else started_at + self.timeout
         yielded: list[Any] = []
         grace = _GracePeriods(held)
         with waiting(held.using):
@@ -428,7 +438,7 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
                     raise self._not_acquired_error()
                 # The caller may be in a transaction on another database.
                 yielded = yielded or yield_before_waiting()
-                time.sleep(min(held._poll_interval_s(), remaining_s))
+                time.sleep(min(held._poll_interval_s(time.monotonic() - started_at), remaining_s))
         resume_after_waiting(yielded)
 
     def _not_acquired_error(self) -> LockNotAcquired:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from contextlib import suppress
 from typing import Any
 from unittest import mock
 
@@ -37,14 +38,37 @@ def join_queue(name: str = "report", lease_s: float = 15.0) -> HeldLock:
     return held
 
 
+def wait_behind(count: int, *, turn_s: float, polls: int) -> list[float]:
+    """Wait for the lock on a virtual clock, and return the pauses between at most `polls` polls."""
+    ahead = [join_queue(lease_s=900) for _ in range(count)]
+    pauses_s: list[float] = []
+
+    def sleep(seconds: float) -> None:
+        pauses_s.append(seconds)
+        if len(pauses_s) == polls:
+            raise InterruptedError
+        while ahead and count - len(ahead) + 1 <= sum(pauses_s) / turn_s:
+            ahead.pop(0).leave()
+
+    clock = mock.Mock(monotonic=lambda: sum(pauses_s), sleep=sleep)
+    with mock.patch.object(locks, "time", clock), suppress(InterruptedError), lock("report"):
+        pass
+    return pauses_s
+
+
 class TestQueue(TransactionTestCase):
     def test_a_waiter_far_from_the_front_polls_rarely(self) -> None:
-        for _ in range(25):
-            join_queue(lease_s=900)
-        clock = mock.Mock(monotonic=time.monotonic, **{"sleep.side_effect": InterruptedError})
-        with mock.patch.object(locks, "time", clock), pytest.raises(InterruptedError):
-            lock("report").__enter__()
-        clock.sleep.assert_called_once_with(25 * locks.HANDOVER_S)
+        pauses_s = wait_behind(25, turn_s=1.5, polls=6)
+        assert pauses_s[3:5] == [25 * locks.HANDOVER_S] * 2
+
+    def test_a_waiter_behind_a_long_holder_polls_at_the_usual_interval(self) -> None:
+        assert wait_behind(1, turn_s=60, polls=15)[-1] == locks.POLL_INTERVAL_S
+
+    def test_a_waiter_keeps_up_with_a_queue_that_moves_quickly(self) -> None:
+        for count in (1, 3):
+            pauses_s = wait_behind(count, turn_s=0.01, polls=15)
+            assert not LockPlace.objects.exists()
+            assert sum(pauses_s) <= (count + 0.5) * 0.01
 
     def test_an_outdated_estimate_of_the_time_does_not_expire_a_lease(self) -> None:
         holder = join_queue(lease_s=900)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import sys
 import time
 from contextlib import contextmanager, suppress
@@ -16,7 +17,7 @@ from contextvars import ContextVar, copy_context
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
-from celery import maybe_signature
+from celery import exceptions, maybe_signature
 from celery.result import GroupResult
 from celery.states import READY_STATES
 from django.db import IntegrityError, connections, router, transaction
@@ -44,6 +45,7 @@ __all__ = ["ResultBackend"]
 logger = logging.getLogger("raftdjango.celery")
 
 RETRY_DELAY_S = 0.5
+POLL_INTERVAL_S_MIN = 0.005
 CACHED_CHORDS_MAX = 256
 """Maximum number of chords whose progress is cached in each process."""
 QUERY_IDS_MAX = 512
@@ -84,15 +86,33 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
         with _reading():
             return super().get_group_meta(*args, **kwargs)
 
-    def wait_for(self, *args: Any, **kwargs: Any) -> Any:
+    def wait_for(
+        self,
+        task_id: str,
+        timeout: float | None = None,
+        interval: float = 0.5,
+        no_ack: bool = True,  # noqa: FBT001, FBT002 - Celery's signature
+        on_interval: Callable[[], object] | None = None,
+    ) -> Any:
         """Poll for a result, hiding all queries from tracers except those of the callback.
+
+        Celery would sleep for the whole `interval` after its first poll, although most tasks end
+        much sooner. Here, the pauses grow with the time that has passed, up to `interval`.
 
         Polling the local data is enough, because it can only show the result late.
         """
-        if callback := kwargs.get("on_interval"):
-            kwargs["on_interval"] = partial(copy_context().run, callback)
+        context = copy_context()
+        started_at = time.monotonic()
         with untraced(), unchecked_outside_transaction(router.db_for_read(TaskResult)):
-            return super().wait_for(*args, **kwargs)
+            while (meta := self.get_task_meta(task_id))["status"] not in READY_STATES:
+                if on_interval:
+                    context.run(on_interval)
+                waited_s = time.monotonic() - started_at
+                remaining_s = math.inf if timeout is None else timeout - waited_s
+                if remaining_s <= 0:
+                    raise exceptions.TimeoutError("The operation timed out.")
+                time.sleep(min(max(POLL_INTERVAL_S_MIN, waited_s / 4), interval, remaining_s))
+        return meta
 
     def chord_error_from_stack(self, *args: Any, **kwargs: Any) -> Any:
         """Mark a chord as failed, unless a replication error has occurred inside a transaction.

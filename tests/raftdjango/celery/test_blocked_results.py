@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from unittest.mock import patch
 
@@ -48,9 +49,19 @@ def _close_result_consumer(app):
         app.backend.result_consumer.stop()
 
 
+@contextmanager
+def replacing_sleep(effect):
+    """Replace the pause between two polls, in Celery's result backends and in raftdjango's."""
+    with (
+        patch("celery.backends.base.time", wraps=time) as clock,
+        patch("raftdjango.celery.results.time", clock),
+    ):
+        clock.sleep.side_effect = effect
+        yield
+
+
 def wait(result, **options):
-    with patch("celery.backends.base.time", wraps=time) as clock:
-        clock.sleep.side_effect = StillWaiting
+    with replacing_sleep(StillWaiting):
         return result.get(**options)
 
 
@@ -148,8 +159,7 @@ def test_a_wait_releases_the_write_lock_for_the_worker(app, backend, canvas):
         assert not has_lock()
         elsewhere(work)
 
-    with patch("celery.backends.base.time", wraps=time) as clock, transaction.atomic():
-        clock.sleep.side_effect = sleep
+    with replacing_sleep(sleep), transaction.atomic():
         create("ada")
         assert result.get(timeout=600) == (7 if canvas == "task" else [7, 7])
     assert names() == ["ada"]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from celery import Celery, group
+import pytest
+from celery import Celery, exceptions, group, uuid
 from celery.app.task import Context
 from celery.states import FAILURE, STARTED, SUCCESS
 from django.db import connection
@@ -30,6 +32,37 @@ def number(value: int) -> int:
 @app.task
 def add_up(values: list[int]) -> int:
     return sum(values)
+
+
+class TestWaiting(TransactionTestCase):
+    def setUp(self) -> None:
+        self.pauses_s: list[float] = []
+        self.duration_s = math.inf
+        self.result = app.AsyncResult(uuid())
+        clock = SimpleNamespace(monotonic=lambda: sum(self.pauses_s), sleep=self.sleep)
+        self.enterContext(patch("raftdjango.celery.results.time", clock))
+
+    def sleep(self, seconds: float) -> None:
+        self.pauses_s.append(seconds)
+        if sum(self.pauses_s) >= self.duration_s:
+            app.backend.mark_as_done(self.result.id, 7)
+
+    def test_the_result_of_a_short_task_arrives_soon_after_its_end(self) -> None:
+        self.duration_s = 0.04
+        assert self.result.get() == 7
+        assert self.duration_s <= sum(self.pauses_s) <= 1.25 * self.duration_s
+
+    def test_a_long_wait_polls_at_the_callers_interval_until_its_timeout(self) -> None:
+        with pytest.raises(exceptions.TimeoutError):
+            self.result.get(timeout=10, interval=1)
+        assert max(self.pauses_s) == 1
+        assert len(self.pauses_s) < 40
+        assert sum(self.pauses_s) == pytest.approx(10)
+
+    def test_a_timeout_of_zero_does_not_wait(self) -> None:
+        with pytest.raises(exceptions.TimeoutError):
+            self.result.get(timeout=0)
+        assert self.pauses_s == []
 
 
 class TestChords(TransactionTestCase):

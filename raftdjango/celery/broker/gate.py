@@ -147,6 +147,8 @@ class TaskGate:
         except BaseException as error:
             self._record_crash(held, request, error)
             raise
+        # A pool process is free now. Without `acks_late`, no acknowledgment would announce that.
+        self._holder.notify()
 
     def _record_crash(self, held: HeldMessage, request: Any, error: BaseException) -> None:
         held.error_text = held.error_text or repr(error)

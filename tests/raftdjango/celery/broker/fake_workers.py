@@ -36,7 +36,7 @@ class Request:
         self.id = headers["id"]
         self.task = TASKS[headers["task"]]
         self.acknowledge = self.on_failure = self.execute_using_pool = lambda: None
-        self.on_success = lambda: None
+        self.on_success = lambda outcome: None
         self.chord = None
 
 

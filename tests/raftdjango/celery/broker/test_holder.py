@@ -42,6 +42,16 @@ def rows() -> dict[str, tuple[int, int]]:
     return {row.task_id: (row.state, row.deaths) for row in QueuedTask.objects.all()}
 
 
+def test_the_end_of_a_task_that_is_already_acknowledged_wakes_the_holder(world: World) -> None:
+    worker = world.add()
+    put("task", late=False)
+    world.pass_time(6)
+    (request,) = worker.running
+    with patch.object(worker.holder, "notify") as notify:
+        request.on_success("result")
+    notify.assert_called_once()
+
+
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("seed", range(4))
 def test_no_task_is_lost_and_only_a_worker_crash_repeats_a_task(world: World, seed: int) -> None:  # noqa: C901

@@ -11,6 +11,8 @@ from channels.layers import get_channel_layer
 from benchmarks.sweep.case import REDIS, case, timed
 
 GROUP = "room"
+CONNECTIONS_MAX = 50
+"""Concurrent calls stay within the limit of redis-py's connection pool."""
 _runner = asyncio.Runner()
 """Keeps one event loop, as a server does. channels_redis connects again for each loop."""
 
@@ -46,14 +48,10 @@ async def exchange(layer, channel: str, count: int) -> list[object]:
 
 async def join(layer, count: int) -> list[str]:
     channels = [await layer.new_channel() for _ in range(count)]
-    await in_batches([layer.group_add(GROUP, channel) for channel in channels])
+    for start in range(0, count, CONNECTIONS_MAX):
+        batch = channels[start : start + CONNECTIONS_MAX]
+        await asyncio.gather(*(layer.group_add(GROUP, channel) for channel in batch))
     return channels
-
-
-async def in_batches(calls: list[Awaitable[object]]) -> None:
-    """Await 50 calls at a time, which is within the limit of redis-py's connection pool."""
-    for start in range(0, len(calls), 50):
-        await asyncio.gather(*calls[start : start + 50])
 
 
 async def broadcast(layer, channels: list[str], count: int) -> list[object]:
@@ -90,7 +88,6 @@ async def large_group(layer, size):
     return await broadcast(layer, await join(layer, size), 1)
 
 
-@channels_case("{size} calls of `group_send()`, after 100 times as many in the last minute", 10)
-async def busy_layer(layer, size):
-    await in_batches([layer.group_send("other", message(number)) for number in range(100 * size)])
-    return await broadcast(layer, await join(layer, 1), size)
+@channels_case("{size} calls of `group_send()` to 10 receivers", 10)
+async def group_send(layer, size):
+    return await broadcast(layer, await join(layer, 10), size)

@@ -107,13 +107,22 @@ def read_results(size):
         return results.get(TIMEOUT_S)
 
 
-@celery_case("Draining a backlog of {size} tasks without results", 20)
+@celery_case("Draining a backlog of {size} empty tasks without results", 20)
 def backlog(size):
+    return drain(size, work_s=0)
+
+
+@celery_case("Draining a backlog of {size} tasks that each take 50 ms", 4)
+def backlog_of_work(size):
+    return drain(size, work_s=0.05)
+
+
+def drain(size: int, work_s: float) -> int:
     reports = Reports()
     for count in range(1, PROCESSES + 1):
         block.delay(reports.directory)
         reports.wait_for(count)
-    group([report.s(reports.directory) for _ in range(size)]).delay()
+    group([report.s(reports.directory, work_s) for _ in range(size)]).delay()
     with timed():
         Path(reports.directory, "resume").touch()
         return reports.wait_for(PROCESSES + size)

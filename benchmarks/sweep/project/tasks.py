@@ -18,8 +18,9 @@ def echo(value):
 
 
 @app.task(ignore_result=True)
-def report(directory: str) -> None:
+def report(directory: str, work_s: float = 0) -> None:
     """Add a byte to a file, so that a case can count the tasks without reading results."""
+    time.sleep(work_s)
     with (settings.SWEEP_DIRECTORY / directory / "reports").open("a") as file:
         file.write(".")
 

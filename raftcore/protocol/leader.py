@@ -86,9 +86,10 @@ def replicate(node: Node) -> None:
         if progress.next_index < node.log.first_index:
             snapshot_sending.send(node, leader_state, member, progress, through=through)
         elif batching.holds_back(node, leader_state, progress):
-            due.append(progress.gather_until_ms)
             if not progress.came_late:
                 _send_entries(node, leader_state, member, progress, through, progress.commit_sent)
+            if progress.next_index <= through or progress.needs_commit_index(node.log.commit_index):
+                due.append(progress.gather_until_ms)
         else:
             _send_updates(node, leader_state, member, progress, through)
     leader_state.gathered_due_ms = min(due) if due else None

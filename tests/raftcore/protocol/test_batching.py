@@ -54,6 +54,14 @@ def test_all_followers_get_entries_within_the_batching_interval():
     assert (sent(node, "b"), sent(node, "c")) == ([([], 4)], [([3, 4], 4)])
 
 
+def test_leader_does_not_wake_up_for_an_interval_with_nothing_to_send():
+    node = batching()
+    node.tick()
+    assert (sent(node, "b"), sent(node, "c")) == ([([], 2)], [([], 2)])
+    node.call(lambda core, now: None)
+    assert node.core.next_timer() > node.now_ms + GATHER_MS
+
+
 def test_another_follower_replaces_a_fast_follower_that_fails():
     node = batching()
     node.propose(b"x")

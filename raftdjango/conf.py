@@ -166,7 +166,7 @@ class Settings:
 
     def socket_path(self, group: str) -> Path:
         """Return the path of a group's application socket."""
-        return self.group_dir(group) / layout.SOCKET
+        return _cached_path(self.data_dir, group, layout.SOCKET)
 
 
 KEYS = tuple(setting.name.upper() for setting in fields(Settings))
@@ -301,7 +301,13 @@ def database_path(alias: str) -> Path:
             f"DATABASES[{alias!r}]['NAME'] is missing. A replicated database must be stored in a "
             f'file. Set NAME to a file path, such as BASE_DIR / "{alias}.sqlite3".'
         )
-    return Path(name).absolute()
+    return _cached_path(name).absolute()
+
+
+@lru_cache(maxsize=256)
+def _cached_path(*parts: str | Path) -> Path:
+    """Return `Path(*parts)`, which is slow. Every request needs the same few paths."""
+    return Path(*parts)
 
 
 def configured_path(alias: str) -> Path:

@@ -148,12 +148,11 @@ class SocketClient:
         self._starter = starter
         self._group = group_of(alias)
         self._socket_path = settings.socket_path(self._group)
-        self._directory = str(self._socket_path.parent)
-        self._lock_path = settings.data_dir / layout.LOCK
+        self._data_dir = settings.data_dir
         self._database = database or database_path(alias)
         self._connect_timeout_s = settings.commit_timeout_s
         self._stream: Stream | None = None
-        self._pool_key = (self._directory, self._group, str(self._database)) if pooled else None
+        self._pool_key = (self._socket_path, self._database) if pooled else None
         self._locking_tokens: set[bytes] = set()
         """The transactions that may hold locks. `close` releases their locks by disconnecting."""
         self._row_tokens: set[bytes] = set()
@@ -580,7 +579,9 @@ class SocketClient:
         remaining_s = retry.deadline - time.monotonic()
         if retry.absence is None:
             retry.absence = NodeAbsence(
-                self._socket_path, self._lock_path, should_warn=retry.timeout_s > ABSENCE_TIMEOUT_S
+                self._socket_path,
+                self._data_dir / layout.LOCK,
+                should_warn=retry.timeout_s > ABSENCE_TIMEOUT_S,
             )
         is_missing = retry.absence.should_give_up(reason)
         if remaining_s <= 0 or (is_missing and not retry.maybe_accepted):

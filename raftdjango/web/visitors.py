@@ -19,6 +19,7 @@ from __future__ import annotations
 import re
 import select
 import socket
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import TYPE_CHECKING
 
@@ -89,6 +90,7 @@ def remote_address(peer: str, header: str) -> str:
     return peer if _parse_address(peer) else header
 
 
+@lru_cache(maxsize=64)  # Most requests come from the same few proxies.
 def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
     if match := ADDRESS_AND_PORT.fullmatch(text):
         text = match["ipv4"] or match["ipv6"]

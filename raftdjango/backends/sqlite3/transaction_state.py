@@ -340,6 +340,7 @@ def exclusive(method: Callable[Concatenate[T, P], R]) -> Callable[Concatenate[T,
                 state.rejects_writes = was_rejecting_writes
                 state.is_busy = was_busy
                 state.idle_since = time.monotonic()
-                work.after_statement()
+                if not was_busy:
+                    work.after_statement()
 
     return wrapper

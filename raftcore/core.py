@@ -252,7 +252,7 @@ class RaftCore:
         self._advance(now_ms)
         election.on_gone(self._node, peer)
 
-    def hurry(self, member: NodeId, now_ms: int) -> None:
+    def hurry(self, member: NodeId, now_ms: int) -> bool:
         """If this node is the leader, let `member` apply entries as early as possible for one
         election timeout.
 
@@ -260,9 +260,11 @@ class RaftCore:
         entry. The member is exempt from `Config.gather_ms`. If it forms a quorum with the leader,
         it commits entries as soon as both have them on disk, before the leader learns that they are
         committed.
+
+        Return whether the call may have effects. Extending an exemption has none.
         """
         self._advance(now_ms)
-        batching.hurry(self._node, member)
+        return batching.hurry(self._node, member)
 
     def next_timer(self) -> int | None:
         """Return when `handle_timer` is next due, or None. Any input may change that time."""

@@ -55,9 +55,14 @@ def release(node: Node, member: NodeId, index: int) -> None:
         progress.read_index = max(progress.read_index, index)
 
 
-def hurry(node: Node, member: NodeId) -> None:
-    """Suspend batching for `member` for one election timeout, because its clients are waiting."""
-    if node.leader_state is not None and member in node.leader_state.progress:
-        node.leader_state.progress[member].hurry_until_ms = (
-            node.now_ms + node.config.election_timeout_ms
-        )
+def hurry(node: Node, member: NodeId) -> bool:
+    """Suspend batching for `member` for one election timeout, because its clients are waiting.
+
+    Return whether this begins a suspension, rather than extending one.
+    """
+    if node.leader_state is None or member not in node.leader_state.progress:
+        return False
+    progress = node.leader_state.progress[member]
+    was_batched = progress.hurry_until_ms <= node.now_ms
+    progress.hurry_until_ms = node.now_ms + node.config.election_timeout_ms
+    return was_batched

@@ -131,8 +131,7 @@ class RaftLoop:
 
     def hurry(self, peer: str) -> None:
         """Make the core send entries immediately to a peer whose clients are waiting."""
-        if not self.stopped:
-            self.core.hurry(peer, monotonic_ms())
+        if not self.stopped and self.core.hurry(peer, monotonic_ms()):
             self.schedule_step()
 
     def persisted(self, ticket: int) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from raftcore import AddLearner
 from raftcore.messages import AppendEntries, Heartbeat, ReadIndex
-from tests.support.core.cluster import acknowledge, answer_heartbeat, leader
+from tests.support.core.cluster import ELECTION_MS, acknowledge, answer_heartbeat, leader
 
 GATHER_MS = 20
 
@@ -87,6 +87,12 @@ def test_batch_is_flushed_when_follower_is_waiting_for_it(reason):
     commit(node, "b")
     node.call(reason)
     assert sent(node, "c") == [([3], 3)]
+
+
+def test_hurry_reports_whether_it_may_have_released_a_batch():
+    node = batching()
+    times_ms = [node.now_ms, node.now_ms + ELECTION_MS - 1, node.now_ms + 2 * ELECTION_MS - 1]
+    assert [node.core.hurry("c", now_ms) for now_ms in times_ms] == [True, False, True]
 
 
 def test_read_on_a_follower_does_not_suspend_batching():

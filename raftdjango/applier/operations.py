@@ -253,7 +253,7 @@ class OperationExecutor:
 
     def _execute_batch(self, operations: Sequence[Any]) -> bool:
         """Execute updates or deletes as in `row_batches.py`, or do nothing and return False."""
-        if len(operations) < row_batches.ROWS_MIN or not self._schema.is_exact:
+        if len(operations) < row_batches.ROWS or not self._schema.is_exact:
             return False
         try:
             sql = self._table_sql.get(operations[0].table)
@@ -478,7 +478,7 @@ def _split_into_groups(operations: Iterable[Operation], rows_max: int) -> Iterat
         if group:
             yield group
         group = [operation]
-        size_max = row_batches.ROWS_MAX if type(operation) in _CHANGE_TYPES else rows_max
+        size_max = row_batches.ROWS if type(operation) in _CHANGE_TYPES else rows_max
     if group:
         yield group
 

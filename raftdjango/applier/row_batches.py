@@ -19,15 +19,15 @@ if TYPE_CHECKING:
     from raftdjango.applier.table_sql import TableSql
     from raftdjango.entries import Update
 
-ROWS_MIN = 50
-"""Size below which a batch saves less time than compiling its query takes."""
-ROWS_MAX = 500
-"""Maximum size of a batch. Every build of SQLite allows this many parameters."""
+ROWS = 50
+"""The size of every batch, so that its query is compiled only once for each table."""
+KEY_COLUMNS_MAX = 10
+"""Keeps the number of parameters within the limit of every build of SQLite."""
 
 
 def qualifies(cursor: sqlite3.Cursor, sql: TableSql, operations: Sequence[Update | Delete]) -> bool:
     """Return whether the operations are independent, and all of their before-images match."""
-    if sql.has_triggers or sql.generated or len(sql.table.key) > 1:
+    if sql.has_triggers or sql.generated or len(sql.table.key) > KEY_COLUMNS_MAX:
         return False
     return not _changes_keys(sql, operations) and _have_before_images(cursor, sql, operations)
 
@@ -50,9 +50,10 @@ def _have_before_images(
     cursor: sqlite3.Cursor, sql: TableSql, operations: Sequence[Update | Delete]
 ) -> bool:
     """Return whether each key matches exactly one row, which is unchanged and occurs only once."""
-    (key_position,) = sql.table.key
-    expected = [(operation.key[0], operation.before) for operation in operations]
-    rows = cursor.execute(sql.select_by_keys(len(expected)), [key for key, _ in expected])
+    expected = [(operation.key, operation.before) for operation in operations]
+    # With a join or an IN list, outdated statistics could make SQLite scan the table.
+    query = " UNION ALL ".join([sql.select_by_key] * len(expected))
+    rows = cursor.execute(query, [value for key, _ in expected for value in key])
     # Keep only the digests, because the rows may be large.
-    found = [(row[key_position], row_digest(row)) for row in rows]
+    found = [(sql.table.key_of(row), row_digest(row)) for row in rows]
     return found == expected and len(set(found)) == len(found)

@@ -143,17 +143,6 @@ class TableSql:
         """Return a query that selects the given columns of one row by primary key."""
         return f"SELECT {result_columns} FROM {self.name} WHERE {self._key_condition}"
 
-    def select_by_keys(self, count: int) -> str:
-        """Return a query like `select_by_key` for `count` keys that each have one column."""
-        key = quote(self.table.columns[self.table.key[0]])
-        keys = ", ".join(["(?)"] * count)
-        # The unary plus makes SQLite convert a key as it would convert a parameter.
-        return (
-            f"WITH {PREFIX}keys ({PREFIX}key) AS (VALUES {keys})"
-            f" SELECT {', '.join(self._result_columns)} FROM {PREFIX}keys"
-            f" CROSS JOIN {self.name} ON {key} IS +{PREFIX}key"
-        )
-
     def update(self, columns: tuple[int, ...]) -> str:
         """Return the SQL to update `columns`. Its parameters are the new values, then the key."""
         sql = self._update_cache.get(columns)

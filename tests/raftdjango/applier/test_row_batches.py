@@ -39,7 +39,7 @@ def make_node(replica, schema, rows=8):
 def random_operations(node, random):
     """Return changes that were captured on the current rows, sometimes with a mistake."""
     keys = [key for (key,) in node.select("SELECT id FROM t")]
-    keys = random.sample(keys, min(3, len(keys)))
+    keys = random.sample(keys, min(5, len(keys)))
     keys += random.choices([[], keys[:1], [99]], weights=[6, 1, 1])[0]
     if random.random() < 0.2:
         return [node.delete(T, key) for key in keys]
@@ -60,8 +60,8 @@ def test_batches_agree_with_single_operations(replica, monkeypatch, schema):
         for _ in range(20):
             operations = random_operations(nodes[2], random)
             results = set()
-            for rows_min, node in nodes.items():
-                monkeypatch.setattr(row_batches, "ROWS_MIN", rows_min)
+            for batch_rows, node in nodes.items():
+                monkeypatch.setattr(row_batches, "ROWS", batch_rows)
                 results.add(node.apply(*operations))
             assert len(results) == 1, (seed, operations)
         assert nodes[2].dump() == nodes[100].dump(), seed
@@ -73,7 +73,7 @@ def test_a_batch_reads_its_rows_with_one_query(replica):
     statements = []
     node.connection.set_trace_callback(statements.append)
     assert node.apply(*updates).kind is ApplyResultKind.APPLIED
-    assert sum('+"value"' in statement for statement in statements) == 2
+    assert sum('+"value"' in statement for statement in statements) == 600 // row_batches.ROWS
     assert node.select("SELECT sum(other) FROM t") == [(1200,)]
 
 

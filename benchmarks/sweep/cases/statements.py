@@ -7,7 +7,7 @@ from django.db.models.functions import Length
 from django.db.transaction import atomic
 
 from benchmarks.sweep.case import ATOMIC, ORM, SQLITE, case, timed
-from benchmarks.sweep.project.data import add_readings, reading_totals
+from benchmarks.sweep.project.data import add, add_authors, add_readings, reading_totals
 from benchmarks.sweep.project.models import Author, Reading
 
 ROWS = 100_000
@@ -72,3 +72,20 @@ def update_between_writes(size: int) -> object:
         author.name = f"The heir of {count}"
         author.save()
     return Reading.objects.filter(author__name=author.name).count()
+
+
+@case(ATOMIC, "`update()` of {size} rows with a join", size=ROWS, baseline=SQLITE)
+def update_with_join(size: int) -> object:
+    add_readings(size)
+    with timed(), atomic():
+        count = Reading.objects.filter(author__name__gt="Author 4").update(value=F("value") + 1)
+    return count, reading_totals()
+
+
+@case(ATOMIC, "`delete()` of {size} rows with a cascade", size=FEWER_ROWS, baseline=SQLITE)
+def delete_with_cascade(size: int) -> object:
+    add_authors(size)
+    add(Reading, size, author_id="n", value="n", note="''")
+    with timed(), atomic():
+        count, _ = Author.objects.all().delete()
+    return count, reading_totals()

@@ -12,14 +12,14 @@ as `ChangeWhere` operations, in the most compact form that all nodes evaluate id
 The nodes change exactly the rows that the application saw, because they execute the operations in
 order, and reject the entry if any other write has been applied since its snapshot. They also check
 the foreign keys and the number of rows. The entry does not use `Statement`, which counts as a
-schema change.
+schema change. A migration is one anyway, so it tries `backfills.py` first, which has no size limit.
 """
 
 from __future__ import annotations
 
 import sqlite3
 import time
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
@@ -29,6 +29,7 @@ from django.db import OperationalError
 from raftdjango.backends.sqlite3.capture.guard import CHANGED_ROWS
 from raftdjango.backends.sqlite3.capture.packing import PackingFailed, check_memory
 from raftdjango.backends.sqlite3.local_transaction import Interrupted
+from raftdjango.backends.sqlite3.space_check import measuring
 from raftdjango.backends.sqlite3.writes import execute_write, undoing_on_error
 from raftdjango.client import INTERRUPTED
 from raftdjango.entries import ChangeWhere
@@ -143,7 +144,8 @@ class LargeChanges:
 
     def _abort_if_large(self) -> None:
         statement = self._undecided
-        if statement is None:
+        # A statement that is replicated as SQL causes a growth check after it has finished.
+        if statement is None or not self._local.guard.is_executing:
             return
         length = self._local.capture.length()
         if not self._growth_check_count:
@@ -177,7 +179,7 @@ class LargeChanges:
     def _target(self, statement: UserStatement) -> tuple[TableSpec, tuple[int, ...]] | None:
         """Return the table and the assigned columns, if the statement changes rows in any order."""
         local = self._local
-        if local.is_migrating or not self._is_plain(statement):
+        if not self._is_plain(statement):
             return None
         keyword = statement.parsed.keyword
         name, names = local.explainer.target(statement.driver_sql(), statement.params or ())
@@ -265,6 +267,7 @@ class LargeChanges:
         frequency = 1 + self._growth_check_count  # Large values use up the memory sooner.
         try:
             with (
+                measuring(local, statement) if local.is_migrating else nullcontext(),
                 local.guard.uncaptured(),
                 local.aborting_if(self._packer.callback(self._check), frequency),
             ):

@@ -177,17 +177,24 @@ class Planner:
 
     def _target_table(self, statement: UserStatement) -> TableSpec | None:
         """Return the spec of the statement's table, or None if a blind write is not possible."""
-        if statement.many or type(statement.params) is not tuple:
+        if not statement.parsed.table or statement.many or type(statement.params) is not tuple:
             return None
-        return self.blind_write_spec(statement.parsed.keyword, statement.parsed.table)
+        if not self._capture.foreign_keys_enabled():
+            return None
+        keyword = statement.parsed.keyword
+        spec = self.blind_write_spec(keyword, statement.parsed.table)
+        if spec is None or keyword == "INSERT":
+            return spec
+        project = self._capture.project
+        may_cascade_to_trigger = project.tables and project.has_actions
+        return None if may_cascade_to_trigger else spec
 
     def blind_write_spec(self, keyword: str, name: str) -> TableSpec | None:
-        """Return a table's spec if the appliers can execute this kind of statement on it."""
-        if (
-            not name
-            or not self._capture.foreign_keys_enabled()
-            or self._proposer.client.format_version() < WHERE_FORMAT_VERSION
-        ):
+        """Return a table's spec if the appliers can execute this kind of statement on it.
+
+        The caller must consider foreign keys, which may be disabled or have actions.
+        """
+        if not name or self._proposer.client.format_version() < WHERE_FORMAT_VERSION:
             return None
         if self._local.guard.has_like_pragma:
             return None  # The appliers would check constraints without `case_sensitive_like`.
@@ -206,8 +213,7 @@ class Planner:
         if name.lower().startswith((PREFIX, "sqlite_")):
             return None
         # User-defined triggers must fire exactly once, in the application process.
-        may_cascade_to_trigger = keyword != "INSERT" and project.tables and project.has_actions
-        if name.lower() in project.tables or may_cascade_to_trigger:
+        if name.lower() in project.tables:
             return None
         return None if self._may_call_python(keyword, name, spec) else spec
 

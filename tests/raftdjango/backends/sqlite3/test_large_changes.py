@@ -392,11 +392,8 @@ def test_random_transactions_have_the_results_of_stock_sqlite(seed):
         stock.execute("PRAGMA foreign_keys = ON")
         twins = Twins(seed, stock)
         for table, columns in TABLES.items():
-            # In a database with both cascades and triggers, all rows are captured.
-            declaration = columns.replace("CASCADE", "RESTRICT") if seed % 2 else columns
-            twins.execute(f"CREATE TABLE {table} ({declaration})")
-        if seed % 2:
-            twins.execute(TRIGGER)
+            twins.execute(f"CREATE TABLE {table} ({columns})")
+        twins.execute(TRIGGER)
         for number in range(56):
             if number % 8 == 0:
                 twins.transact(twins.fill)

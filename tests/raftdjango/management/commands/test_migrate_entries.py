@@ -19,6 +19,7 @@ from raftdjango.backends.sqlite3 import backfills
 from raftdjango.entries import Statement, WriteSet
 from tests.raftdjango.management.unapplied import sessions_unapplied
 from tests.support.backend.helpers import raw
+from tests.support.backend.large_changes import every_change_is_large
 from tests.support.backend.models import Account, Booking
 
 pytestmark = pytest.mark.extended
@@ -155,6 +156,17 @@ class TestBackfills(MigrationTestCase):
         updates = [migrations.RunSQL(f"UPDATE visit SET {change}") for change in changes]
         assert self.are_statements(*updates) == [True, *[False] * 6, True]
         assert raw("SELECT count(DISTINCT date) FROM visit WHERE date > '2000'") == [(1,)]
+
+    def test_other_large_updates_replicate_by_key_and_count_for_the_space_check(self) -> None:
+        def change(*_: object) -> None:
+            Booking.objects.update(amount=F("amount") + 1)
+            Booking.objects.filter(account__name="a").update(amount=F("amount") * 2)
+            steps = connection.replication.transaction.local.steps
+            assert [bool(step.used_bytes) for step in steps] == [True, True]
+
+        with every_change_is_large():
+            assert self.are_statements(migrations.RunPython(change)) == [True, False, False]
+        assert sorted(Booking.objects.values_list("amount", flat=True)) == [2, 4, 6, 8, 10]
 
     def test_update_of_table_with_trigger_replicates_as_rows(self) -> None:
         raw(

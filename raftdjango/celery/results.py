@@ -105,13 +105,17 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
         started_at = time.monotonic()
         with untraced(), unchecked_outside_transaction(router.db_for_read(TaskResult)):
             while (meta := self.get_task_meta(task_id))["status"] not in READY_STATES:
+                polled_at = time.monotonic()
                 if on_interval:
                     context.run(on_interval)
+                # For a chain or a chord, Celery's callback looks up every unfinished earlier task.
+                callback_s = time.monotonic() - polled_at
                 waited_s = time.monotonic() - started_at
                 remaining_s = math.inf if timeout is None else timeout - waited_s
                 if remaining_s <= 0:
                     raise exceptions.TimeoutError("The operation timed out.")
-                time.sleep(min(max(POLL_INTERVAL_S_MIN, waited_s / 4), interval, remaining_s))
+                pause_s = max(POLL_INTERVAL_S_MIN, waited_s / 4, 4 * callback_s)
+                time.sleep(min(pause_s, interval, remaining_s))
         return meta
 
     def chord_error_from_stack(self, *args: Any, **kwargs: Any) -> Any:

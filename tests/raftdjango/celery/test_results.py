@@ -59,6 +59,11 @@ class TestWaiting(TransactionTestCase):
         assert len(self.pauses_s) < 40
         assert sum(self.pauses_s) == pytest.approx(10)
 
+    def test_a_slow_callback_runs_only_once_in_each_interval(self) -> None:
+        self.duration_s = 0.5
+        assert self.result.get(on_interval=lambda: self.pauses_s.append(0.2)) == 7
+        assert self.pauses_s == [0.2, 0.5]
+
     def test_a_timeout_of_zero_does_not_wait(self) -> None:
         with pytest.raises(exceptions.TimeoutError):
             self.result.get(timeout=0)

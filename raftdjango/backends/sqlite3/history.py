@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import marshal
 from dataclasses import dataclass, field
 from hashlib import blake2b
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3.local_transaction import Snapshot
@@ -43,6 +45,8 @@ The statement is not always the last step, because cursor wrappers may execute e
 """
 STORED_RESULT_BYTES_MAX = 1_000
 """Maximum size of a result whose rows are stored. For larger results, only a hash is stored."""
+DIGEST_BATCH_ROWS = 32
+"""Number of rows to serialize at a time. It is small because each row may hold a large value."""
 
 
 class ResultDigest:
@@ -54,15 +58,26 @@ class ResultDigest:
         digest = blake2b()
         size = 0
         kept_rows = []
-        for row in rows:
-            text = repr(row)  # Unlike `==`, `repr()` distinguishes 1 from 1.0.
-            digest.update(text.encode("utf-8", "surrogatepass"))
-            size += len(text)
+        remaining_rows = iter(rows)
+        while batch := list(islice(remaining_rows, DIGEST_BATCH_ROWS)):
+            digest.update(b";")  # Otherwise, further columns could pass for further rows.
+            for data in map(_serialize, zip(*batch, strict=True)):
+                digest.update(data)
+                size += len(data)
             if size <= STORED_RESULT_BYTES_MAX:
-                kept_rows.append(row)
+                kept_rows += batch
         self.hash = digest.digest()
         self.rows = kept_rows if size <= STORED_RESULT_BYTES_MAX else None
         """The rows, if the result is small. They are used to name the changed row in a conflict."""
+
+
+def _serialize(column: tuple[Any, ...]) -> bytes:
+    """Serialize values for a digest. Unlike `==`, the result distinguishes 1 from 1.0."""
+    try:
+        # Later versions of the format depend on which values are the same object.
+        return marshal.dumps(column, 2)
+    except ValueError:  # A converter has returned an object such as a `datetime`.
+        return repr(column).encode("utf-8", "surrogatepass")
 
 
 @dataclass(slots=True, eq=False)

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 RENEWAL_INTERVAL_MS = 3_600_000
 """Interval between renewals of a subscription."""
+_ACTION_NAMES = {action: cast("ActionName", action.name.lower()) for action in Action}
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,11 +197,12 @@ class ChangeSource:
             rows, end = read_changes(database, self.table, start, count)
         if not rows:
             return []
-        converters = self._converters()
+        connection = connections[self.alias]
+        converters = self._converters(connection)
         changes = [
             Change(
-                cast("ActionName", action.name.lower()),
-                None if action is Action.RESET else self._convert_pk(key, converters),
+                _ACTION_NAMES[action],
+                None if action is Action.RESET else self._convert_pk(key, converters, connection),
                 position.log_index,
             )
             for position, action, key in rows
@@ -213,9 +215,8 @@ class ChangeSource:
     def _key_fields(self) -> Any:
         return self.model._meta.pk_fields
 
-    def _converters(self) -> list[tuple[Any, list[Any]]]:
+    def _converters(self, connection: Any) -> list[tuple[Any, list[Any]]]:
         """Return each primary key column with the converters that the ORM applies to its values."""
-        connection = connections[self.alias]
         columns = [field.get_col(self.table) for field in self._key_fields]
         operations = connection.ops
         return [
@@ -223,13 +224,14 @@ class ChangeSource:
             for column in columns
         ]
 
-    def _convert_pk(self, key: Row, converters: list[tuple[Any, list[Any]]]) -> Any:
+    def _convert_pk(
+        self, key: Row, converters: list[tuple[Any, list[Any]]], connection: Any
+    ) -> Any:
         """Convert a stored primary key to its Python value.
 
         A value that can't be converted is returned as stored. Such a value may have been written
         by raw SQL or by an earlier version of the model.
         """
-        connection = connections[self.alias]
         values = list(key)
         for position, (column, functions) in enumerate(converters[: len(key)]):
             with suppress(ValueError, TypeError, AttributeError, ArithmeticError, ValidationError):

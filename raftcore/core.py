@@ -322,6 +322,15 @@ class RaftCore:
         self._advance(now_ms)
         return reads.ask(self._node)
 
+    def is_read_index(self, leader: NodeId, index: int) -> bool:
+        """Return whether `index` covers every write that was committed before a read began.
+
+        This saves `read_index` if the driver contacts the leader anyway. `index` must be the
+        `last_index` of `leader`, taken while that node led and after the read began. The result is
+        False until this node has committed the index.
+        """
+        return reads.is_read_index(self._node, leader, index)
+
     def transfer_leadership(self, to: NodeId | None, now_ms: int) -> None:
         """Transfer leadership to `to`, or to the voter with the longest log if `to` is None.
 

@@ -168,8 +168,27 @@ def grant_self_confirming(node: Node, leader_state: LeaderState) -> None:
     index = early_commit.highest_commit_index(node, leader_state)
     for follower, message in list(forwarded.items()):
         is_usable = message.accepts_uncommitted or index <= node.log.commit_index
-        if is_usable and quorum.is_quorum(node.membership, {node.node_id, follower}):
+        if is_usable and _forms_quorum_with(node, follower):
             _grant(node, index, [], {follower: forwarded.pop(follower)})
+
+
+def is_read_index(node: Node, leader: NodeId, index: int) -> bool:
+    """Return whether a leader's last index, obtained outside this protocol, is a read index.
+
+    This is the rule of `grant_self_confirming`, checked by the node that asked. The two nodes form
+    a quorum, and neither had left this term when the leader reported its index.
+    """
+    log = node.log
+    return (
+        leader == node.leader
+        and log.first_index - 1 <= index <= log.commit_index
+        and log.term(index) == node.current_term
+        and _forms_quorum_with(node, leader)
+    )
+
+
+def _forms_quorum_with(node: Node, other: NodeId) -> bool:
+    return quorum.is_quorum(node.membership, {node.node_id, other})
 
 
 def join_round(node: Node, leader_state: LeaderState) -> None:

@@ -132,6 +132,10 @@ class InProcessLeader:
         """Return False, since there are no other nodes."""
         return False
 
+    def is_read_index(self, index: int) -> bool:
+        """Return False, so that every wait for current data can meet an injected fault."""
+        return False
+
     def sqlite_lock_holder(self) -> str:
         """Return an empty string, since a test cluster does not look for blocking processes."""
         return ""

@@ -274,7 +274,7 @@ class Status(_message.Message):
     def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class LockState(_message.Message):
-    __slots__ = ("granted", "index", "unavailable_positions", "waiting", "should_yield", "reason", "stopping", "locked_tables", "waiter_holds_other_write_lock", "waiter_holds_yielded_rows", "applied_index", "expected_wait_s", "holder_waits_for_rows", "row_grant_count", "denied", "blocks_applier")
+    __slots__ = ("granted", "index", "unavailable_positions", "waiting", "should_yield", "reason", "stopping", "locked_tables", "waiter_holds_other_write_lock", "waiter_holds_yielded_rows", "applied_index", "expected_wait_s", "holder_waits_for_rows", "row_grant_count", "denied", "blocks_applier", "is_proof")
     GRANTED_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     UNAVAILABLE_POSITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -291,6 +291,7 @@ class LockState(_message.Message):
     ROW_GRANT_COUNT_FIELD_NUMBER: _ClassVar[int]
     DENIED_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_APPLIER_FIELD_NUMBER: _ClassVar[int]
+    IS_PROOF_FIELD_NUMBER: _ClassVar[int]
     granted: bool
     index: int
     unavailable_positions: _containers.RepeatedScalarFieldContainer[int]
@@ -307,7 +308,8 @@ class LockState(_message.Message):
     row_grant_count: int
     denied: bool
     blocks_applier: bool
-    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., waiting: bool = ..., should_yield: bool = ..., reason: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_other_write_lock: bool = ..., waiter_holds_yielded_rows: bool = ..., applied_index: _Optional[int] = ..., expected_wait_s: _Optional[float] = ..., holder_waits_for_rows: bool = ..., row_grant_count: _Optional[int] = ..., denied: bool = ..., blocks_applier: bool = ...) -> None: ...
+    is_proof: bool
+    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., waiting: bool = ..., should_yield: bool = ..., reason: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_other_write_lock: bool = ..., waiter_holds_yielded_rows: bool = ..., applied_index: _Optional[int] = ..., expected_wait_s: _Optional[float] = ..., holder_waits_for_rows: bool = ..., row_grant_count: _Optional[int] = ..., denied: bool = ..., blocks_applier: bool = ..., is_proof: bool = ...) -> None: ...
 
 class ErrorResponse(_message.Message):
     __slots__ = ("reason", "message")

@@ -3,7 +3,9 @@
 The node repeats each request until the leader responds, and periodically confirms the locks that
 are held. As a result, a lost message, a crashed process or a change of leader can only delay a
 lock or release the write lock early. A grant includes a log index, and the node passes the grant on
-to the application process once this machine has applied the log up to that index.
+to the application process once this machine has applied the log up to that index. If this node and
+the leader form a quorum, a grant of the write lock also proves that the local data is current (see
+docs/internals/read-index.md).
 
 Row locks also depend on heartbeats from their application process, so that a paused process loses
 them. The node renews them by reporting them again. It may also forget a transaction that is still
@@ -88,6 +90,9 @@ class LocksHost(LockManagerHost, Protocol):
     @property
     def commit_index(self) -> int:
         """The index of the last entry that this node knows to be committed."""
+
+    def is_read_index(self, index: int) -> bool:
+        """Return whether the index in the leader's grant proves that the local data is current."""
 
     def sqlite_lock_holder(self) -> str:
         """Describe the process that is blocking the applier, or return "" if there is none."""
@@ -727,6 +732,8 @@ class Locks:
             index=grant.index,
             unavailable_positions=grant.unavailable_positions,
             locked_tables=grant.locked_tables,
+            # A grant of rows has the index of the last write, and not the leader's last index.
+            is_proof=not request.params.rows and self._host.is_read_index(grant.index),
         )
         self._finish(token, transaction, state)
 

@@ -165,7 +165,10 @@ class Committer:
         if write_set is not None:
             return self._propose_if_it_fits(write_set, journal)
         # No rows changed, so there is nothing to propose. However, a result such as "no match"
-        # may be stale if the lock was granted by a deposed leader, so check the term.
+        # may be stale if the lock was granted by a deposed leader, so check the term, unless the
+        # grant was a proof of current data.
+        if lock.hold is not None and lock.hold.proven_index:
+            return None
         lock.release_all()
         self.consistency.refresh(get_settings().commit_timeout_s)
         if self.local.snapshot().term == state.history.snapshot.term:

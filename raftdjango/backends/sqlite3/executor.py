@@ -125,14 +125,17 @@ class Executor:
         state = self.state
         if kind in SAVEPOINT_KINDS and not state.is_suspended:
             return
-        # `skip_locked` and `nowait` only lock rows. With `KEEP_LOCK`, that would allow conflicts
-        # that the IMMEDIATE mode prevents.
-        may_lock = for_update in (None, WaitPolicy.WAIT) or state.mode.keeps_lock
+        may_lock = self._may_lock(for_update)
         self.prepare(
             writes=kind in WRITE_KINDS, needs_lock=for_update is WaitPolicy.WAIT, may_lock=may_lock
         )
         if may_lock:
             state.stop_locking_for_queries()
+
+    def _may_lock(self, for_update: WaitPolicy | None) -> bool:
+        # `skip_locked` and `nowait` only lock rows. With `KEEP_LOCK`, that would allow conflicts
+        # that the IMMEDIATE mode prevents.
+        return for_update in (None, WaitPolicy.WAIT) or self.state.mode.keeps_lock
 
     def _try_execute_locally(self, statement: UserStatement) -> bool:
         """Run a statement. Return False if it was interrupted to yield the write lock."""
@@ -269,7 +272,16 @@ class Executor:
         if is_required or (may_lock and self.state.lock_at_next_query):
             self.wait_for_lock(optional=not is_required)
 
-    def wait_for_lock(self, *, optional: bool) -> None:
+    def lock_for_proof(self, *, needs_lock: bool, for_update: WaitPolicy | None = None) -> None:
+        """Request the write lock now if the next statement would, as the grant may be a proof."""
+        state = self.state
+        is_required = needs_lock or for_update is WaitPolicy.WAIT
+        if is_required or (self._may_lock(for_update) and state.lock_at_next_query):
+            state.start_preparing()
+            self.wait_for_lock(optional=not is_required, for_proof=True)
+            state.finish_preparing()
+
+    def wait_for_lock(self, *, optional: bool, for_proof: bool = False) -> None:
         """Acquire the write lock. On failure, abort the transaction unless `optional` is set.
 
         With `KEEP_LOCK`, only an outage lets the transaction continue, as in the IMMEDIATE mode.
@@ -277,11 +289,13 @@ class Executor:
         # The grant waits for the applier, which may be waiting for this snapshot to end.
         self.close_local()
         try:
-            if not self.lock.acquire(self.state.mode, optional=optional):
+            is_granted = self.lock.acquire(self.state.mode, optional=optional, for_proof=for_proof)
+            if not (is_granted or for_proof):
                 self.state.record_outage()
         except ClusterUnavailable as error:
             if not optional or self.state.mode.keeps_lock:
                 self._abort_and_raise(error)
+            self.state.stop_locking_for_queries()
 
     def yield_lock(self, *, was_idle: bool = False, is_voluntary: bool = False) -> None:
         """Release the write lock. A transaction that has only read keeps its snapshot.

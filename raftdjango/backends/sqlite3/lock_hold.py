@@ -81,6 +81,8 @@ class LockHold:
     limits: HoldLimits
     locked_tables: frozenset[str]
     """The tables in which other transactions held row locks when the write lock was granted."""
+    proven_index: int = 0
+    """If the grant was a proof of current data, its log index. See `LockState.is_proof`."""
     idle_sampler: IdleSampler = field(default_factory=IdleSampler)
     _mutex: threading.RLock = field(default_factory=threading.RLock)
 

@@ -2,7 +2,12 @@
 
 The proof is that of `linearizable()`, for the moment that `client/work.py` determines. No message
 to the raftnode is needed if this process has completed a wait or a commit that began after that
-moment. The write lock is no substitute, because a leader that has been replaced can still grant it.
+moment.
+
+A grant of the write lock is a proof only if the raftnode says so, because a leader that has been
+replaced can still grant the lock. A transaction that needs both asks for the lock first if this
+process's previous grant was a proof. Otherwise, it gets the proof first, so that other writers need
+not wait for that round trip. A wrong guess only costs time.
 
 A wait that fails raises `ClusterUnavailable`. A machine cannot tell an outage of the whole cluster
 from being cut off while the others continue, so it must not read the data that it has.
@@ -42,6 +47,8 @@ from raftdjango.messages.wording import sentence
 from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.backends.sqlite3.executor import Executor
@@ -69,6 +76,7 @@ class ReadWaiter:
         self._django = django
         self._consistency = consistency
         self._local = executor.local
+        self._lock = executor.lock
         self._proposer = executor.proposer
         self._lock_timeout_s = max(ACQUIRE_TIMEOUT_S, executor.lock.timeout_s)
         self._has_raftnode = has_raftnode
@@ -96,12 +104,18 @@ class ReadWaiter:
             or self._proposer.is_proposing
         )
 
-    def wait(self, *, is_write: bool = False) -> None:
-        """Wait if necessary, or raise `ClusterUnavailable`. `is_write` selects the message."""
+    def wait(
+        self, request_lock: Callable[[], object] | None = None, *, is_write: bool = False
+    ) -> None:
+        """Wait if necessary, or raise `ClusterUnavailable`. `is_write` selects the message.
+
+        `request_lock` requests the write lock, if the caller's next statement would do so anyway.
+        """
         moment = work.moment()
         if self._settled_moment >= moment or not self.is_required:
             return
-        if not (self._has_raftnode and self._is_exempt()):
+        is_exempt = self._has_raftnode and self._is_exempt()
+        if not (is_exempt or (request_lock and self._prove_by_grant(moment, request_lock))):
             try:
                 self._is_waiting = True
                 self._prove_or_pause(moment)
@@ -127,6 +141,21 @@ class ReadWaiter:
 
     def _has_proof(self, moment: float) -> bool:
         return self._consistency.has_commits_before(moment, may_skip_migration=True)
+
+    def _prove_by_grant(self, moment: float, request_lock: Callable[[], object]) -> bool:
+        """Request the lock if its grant may save a round trip. Return whether it was a proof."""
+        if not (self._has_raftnode and self._lock.expects_proof):
+            return False
+        if outages.is_known(self._django.alias) or self._has_proof(moment):
+            return False
+        requested_at = time.monotonic()
+        request_lock()
+        hold = self._lock.hold
+        if hold is None or not hold.proven_index:
+            return False
+        record_sync_point(self._django.path, requested_at, hold.proven_index)
+        self._consistency.accept_index(hold.proven_index)
+        return True
 
     def _prove_or_pause(self, moment: float) -> None:
         began_at = time.monotonic()

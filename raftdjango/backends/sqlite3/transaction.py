@@ -1,8 +1,8 @@
 """Coordinates a connection's transaction from BEGIN to COMMIT.
 
 1. **Begin.** The application process opens a local SQLite transaction. The transaction mode
-   determines when it acquires the write lock. Before its first statement, and before it requests
-   the lock, the transaction waits for current data (see `read_waits.py`).
+   determines when it acquires the write lock. Before its first statement, the transaction needs a
+   proof of current data, which the grant of the lock can provide (see `read_waits.py`).
 2. **Plan.** The `Planner` decides how to replicate each write: as captured rows, as a blind write,
    or as SQL. The `StatementRouter` passes everything except blind writes to the next step.
 3. **Execute.** The `Executor` waits for the cluster's write lock and runs the statement in the
@@ -114,9 +114,10 @@ class Transaction:
             raise
 
     def _try_to_lock_at_begin(self) -> None:
+        acquire = functools.partial(self.lock.acquire, self.state.mode, optional=True)
         if self._must_wait():
-            self._wait(is_write=True)
-        if not self.lock.acquire(self.state.mode, optional=True):
+            self._wait(functools.partial(acquire, for_proof=True), is_write=True)
+        if self.lock.hold is None and not acquire():
             self.state.record_outage()
             self.state.stop_locking_for_queries()
 
@@ -215,9 +216,15 @@ class Transaction:
         if kind is StatementKind.READ:
             self.consistency.inside_transaction(self.router.renew_snapshot)
         if kind in WRITE_KINDS:
-            self._wait_before_required_lock()
+            self._wait_before_required_lock(self._lock_for_write)
         elif kind not in SAVEPOINT_KINDS:
-            self._wait_before_read()
+            self._wait_before_read(self._lock_for_query if self.needs_locks else None)
+
+    def _lock_for_query(self) -> None:
+        self.executor.lock_for_proof(needs_lock=False, for_update=self.for_update)
+
+    def _lock_for_write(self) -> None:
+        self.executor.lock_for_proof(needs_lock=True)
 
     def _must_wait(self) -> bool:
         """Return whether the open transaction needs a proof of current data, and has none yet."""
@@ -228,24 +235,26 @@ class Transaction:
             return False
         return self.waiter.is_required
 
-    def _wait(self, *, is_write: bool = False) -> None:
-        self.waiter.wait(is_write=is_write)
+    def _wait(self, request_lock: Callable[[], object] | None, *, is_write: bool = False) -> None:
+        self.waiter.wait(request_lock, is_write=is_write)
         self._record_proof()
 
     def _record_proof(self) -> None:
         if self.needs_locks:  # A `TestCase` has one transaction for many requests.
             self.state.record_proof()
 
-    def _wait_before_read(self) -> None:
+    def _wait_before_read(self, request_lock: Callable[[], object] | None = None) -> None:
         """Wait for a proof. If earlier statements have run without one, they are replayed."""
         if self._must_wait():
-            self.router.renew_snapshot(self._wait)
+            self.router.renew_snapshot(functools.partial(self._wait, request_lock))
 
-    def _wait_before_required_lock(self) -> None:
+    def _wait_before_required_lock(self, request_lock: Callable[[], object]) -> None:
         """Wait before a statement that needs a lock. Abort the transaction if that fails."""
         if self.needs_locks and self._must_wait():
             try:
-                self.router.renew_snapshot(functools.partial(self._wait, is_write=True))
+                self.router.renew_snapshot(
+                    functools.partial(self._wait, request_lock, is_write=True)
+                )
             except ClusterUnavailable as error:
                 self.executor.abort(error)
                 raise
@@ -418,7 +427,7 @@ class Transaction:
         """Acquire the write lock now, regardless of the transaction mode."""
         self._ensure_begun()
         if self.needs_locks:
-            self._wait_before_required_lock()
+            self._wait_before_required_lock(self._lock_for_write)
             self.executor.prepare(needs_lock=True)
 
     @exclusive
@@ -482,5 +491,5 @@ class Transaction:
     def sync_schema(self) -> None:
         """Ensure that `local.spec()` matches the schema that the next query will see."""
         self._ensure_begun()
-        self._wait_before_required_lock()
+        self._wait_before_required_lock(self._lock_for_query)
         self.executor.sync_schema(needs_lock=self.for_update is WaitPolicy.WAIT)

@@ -60,6 +60,8 @@ Optional lock requests for these databases do not wait.
 """
 _absent_aliases: set[str] = set()
 """The subset whose raftnode is not merely restarting. Here, not even `KEEP_LOCK` waits."""
+_aliases_without_proof: set[str] = set()
+"""Aliases of the databases whose last request for the write lock did not end with a proof."""
 _thread_id_by_row_requester: dict[bytes, int] = {}
 """The thread of each transaction that has requested row locks, keyed by token."""
 _thread_id_by_row_holder: dict[bytes, int] = {}
@@ -122,17 +124,26 @@ class WriteLock:
         """How long a transaction waits for a lock that another transaction holds."""
         return max(ACQUIRE_TIMEOUT_S, self.timeout_s)
 
-    def acquire(self, mode: Mode, *, optional: bool = False) -> bool:
+    @property
+    def expects_proof(self) -> bool:
+        """Whether the next grant will probably prove that the data is current as of now."""
+        return not self.token and self.alias not in _aliases_without_proof
+
+    def acquire(self, mode: Mode, *, optional: bool = False, for_proof: bool = False) -> bool:
         """Acquire the write lock, and wait until this machine has applied all earlier writes.
 
         Raise `ClusterUnavailable` if the lock is not granted. If `optional` is set and the leader
         or the raftnode does not respond, return False within one election timeout instead. With
         `KEEP_LOCK`, wait as long as a write would, because a transaction that began without the
         lock during a restart or an election could conflict after a payment.
+
+        With `for_proof`, every request gives up that soon in an outage. The caller then waits for a
+        separate proof, which outlasts or reports the outage, and requests the lock again.
         """
         phase = _initial_phase(mode)
         limits = self._limits_for(mode, phase)
-        self._gives_up_soon = optional and not mode.keeps_lock
+        may_fail = optional or for_proof
+        self._gives_up_soon = for_proof or (optional and not mode.keeps_lock)
         timeout_s = _outage_timeout_s(gives_up_soon=self._gives_up_soon)
         self._drop_hold()
         request = self._build_request(limits, optional=optional)
@@ -148,15 +159,20 @@ class WriteLock:
                 if state.granted:
                     observer.on_granted()
         except ClusterUnavailable:
-            if optional:
+            _aliases_without_proof.add(self.alias)
+            if may_fail:
                 return False
             raise
+        if state.is_proof:
+            _aliases_without_proof.discard(self.alias)
+        else:
+            _aliases_without_proof.add(self.alias)
         if state.granted:
             self._waited_s = 0.0
             self._start_hold(request, state, phase, limits)
             return True
         self._waited_s = time.monotonic() - requested_at
-        self._give_up(state, deadline, optional=optional)
+        self._give_up(state, deadline, optional=may_fail)
         return False
 
     def _may_block_others(self) -> bool:
@@ -223,6 +239,7 @@ class WriteLock:
             granted_at=now,
             limits=limits,
             locked_tables=frozenset(state.locked_tables),
+            proven_index=state.index if state.is_proof else 0,
             phase=phase,
             reader_deadline=now + READER_HOLD_LIMIT_S if request.optional else None,
         )

@@ -27,6 +27,7 @@ MUTANTS = tuple(
             *storage.TESTED,
             *early_commit.TESTED,
             *one_round_trip.TESTED,
+            *one_round_trip.SIMULATED,
         ),
         key=lambda mutant: mutant.item or 1000,
     )

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tests.raftcore.mutants.mutant import tested
+from tests.raftcore.mutants.mutant import Mutant, tested
 
 READS = "protocol/reads.py"
-IS_QUORUM = "quorum.is_quorum(node.membership, {node.node_id, follower})"
+IS_QUORUM = "_forms_quorum_with(node, follower)"
 GRANT = "            _grant(node, index, [], {follower: forwarded.pop(follower)})\n"
 EDITS = (
     ("any two nodes confirm a read", READS, IS_QUORUM, "True"),
@@ -115,3 +115,30 @@ TESTS = (
     "protocol/test_batching.py",
 )
 TESTED = tuple(tested(0, f"one round trip: {name}", *edit, *TESTS) for name, *edit in EDITS)
+
+GRANT_QUORUM = "_forms_quorum_with(node, leader)"
+GRANT_EDITS = (
+    ("the sender need not be the leader", "leader == node.leader", "True"),
+    ("the term is ignored", "        and log.term(index) == node.current_term\n", ""),
+    ("the number of voters is ignored", GRANT_QUORUM, "leader != node.node_id"),
+    ("the leader counts twice", GRANT_QUORUM, f"({GRANT_QUORUM} or leader == node.node_id)"),
+    (
+        "a learner counts",
+        GRANT_QUORUM,
+        "leader != node.node_id and len(quorum.voters(node.membership)) <= 3",
+    ),
+    (
+        "the outgoing voters are ignored",
+        GRANT_QUORUM,
+        "2 * len({node.node_id, leader} & node.membership.voters) > len(node.membership.voters)",
+    ),
+    (
+        "the index need not be committed",
+        "<= index <= log.commit_index",
+        "<= index <= log.last_index",
+    ),
+)
+SIMULATED = tuple(
+    Mutant(0, f"a grant as proof: {name}", ((READS, before, after),))
+    for name, before, after in GRANT_EDITS
+)

@@ -21,7 +21,14 @@ from raftcore.messages import (
     ReadIndex,
     ReadIndexResponse,
 )
-from tests.support.core.cluster import Cluster, acknowledge, answer_heartbeat, leader, log_of
+from tests.support.core.cluster import (
+    Cluster,
+    acknowledge,
+    answer_heartbeat,
+    leader,
+    log_of,
+    member,
+)
 
 
 def request(node, follower="b", *, term=None, accepts_uncommitted=True):
@@ -87,8 +94,8 @@ def test_request_that_completes_no_quorum_waits_for_heartbeats(make):
     node = make()
     node.receive(request(node))
     assert granted(node) == []
-    for member in sorted(node.core.membership.members - {"a"}):
-        answer_heartbeat(node, member)
+    for name in sorted(node.core.membership.members - {"a"}):
+        answer_heartbeat(node, name)
     assert granted(node) == [node.core.commit_index]
 
 
@@ -217,3 +224,33 @@ def test_follower_that_voted_in_a_later_term_gets_no_read_index_from_the_old_lea
     assert read not in reader.reads
     cluster.settle()
     assert reader.reads[read] == ReadReady(read, index)
+
+
+# -- A last index that the driver has obtained from the leader
+
+
+@pytest.mark.parametrize(
+    ("voters", "on_leader", "on_follower"),
+    [("ab", False, True), ("abc", False, True), ("abcd", False, False), ("abcde", False, False)],
+)
+def test_last_index_is_a_read_index_where_two_nodes_are_a_quorum(voters, on_leader, on_follower):
+    cluster = Cluster(voters)
+    leading = cluster.elect()
+    cluster.run_for(500)
+    for node in cluster.members.values():
+        expected = on_leader if node is leading else on_follower
+        assert node.core.is_read_index(leading.name, leading.core.last_index) == expected
+
+
+def test_last_index_is_a_read_index_only_once_it_is_committed():
+    node = member("b")
+    entries = tuple(log_of(1, 1))
+    node.receive(AppendEntries(1, "a", 0, 0, entries, leader_commit=1, session=1))
+    assert [node.core.is_read_index("a", index) for index in (1, 2, 3)] == [True, False, False]
+
+
+def test_last_index_of_an_earlier_leader_or_term_is_no_read_index():
+    node = member("b")
+    node.receive(AppendEntries(2, "a", 0, 0, tuple(log_of(1, 2)), leader_commit=2, session=1))
+    grants = [("a", 2), ("c", 2), ("a", 1)]
+    assert [node.core.is_read_index(*grant) for grant in grants] == [True, False, False]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import connection, connections
 
-from raftdjango.backends.sqlite3 import consistent_reads, proposer, read_waits
+from raftdjango.backends.sqlite3 import consistent_reads, proposer, read_waits, write_lock
 from raftdjango.client import consistency_scopes, outages, work
 from raftdjango.exceptions import ClusterUnavailable
 from tests.support.backend.helpers import elsewhere
@@ -86,6 +86,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
     monkeypatch.setattr(work, "_blocked_s_max", work.BLOCKED_S_MIN)
     monkeypatch.setattr(work, "_fastest_wait_s", math.inf)
     monkeypatch.setattr(outages, "_failed_at", {})
+    monkeypatch.setattr(write_lock, "_aliases_without_proof", set())
     monkeypatch.setattr(consistent_reads, "_proof_by_path", {})
     monkeypatch.setattr(consistent_reads, "_sync_point_by_path", {})
     _forget_waits()
@@ -110,6 +111,16 @@ def node(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> Node:
     Account.objects.create(name="ada")
     node.behind(lambda: Account.objects.filter(name="ada").update(balance=7))
     return node
+
+
+@pytest.fixture
+def _raftnode(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat the node as the raftnode of a member that has peers."""
+    monkeypatch.setattr(read_waits, "starter_for", lambda alias: None)
+    monkeypatch.setattr(read_waits, "is_sole_member", lambda *args: False)
+    # The test database has no data directory, and its size depends on the preceding tests.
+    monkeypatch.setattr(read_waits, "_is_new_machine", lambda path: False)
+    monkeypatch.setattr(connection.replication.transaction.waiter, "_has_raftnode", True)
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from tests.support.simulated_core.run import SimulationFailed, run
 EXPECTED = (
     *FAULTS,
     *(f"served with trouble: {trouble}" for trouble in REMAINING_TROUBLES),
+    "a replaced leader could grant the lock",
     "bit flipped",
     "bit of a snapshot flipped",
     "caught up by a snapshot after all faults",

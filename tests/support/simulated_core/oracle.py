@@ -11,7 +11,8 @@ The five properties of the paper (Figure 3):
 The oracle also checks the guarantees of the effects. A node sends a message or applies an entry
 only after the state that it depends on is on the node's disk. An entry is committed only when a
 majority of disks hold it, and appears only once. Cluster time never decreases along the log or on a
-leader, and never runs ahead of the clocks. The `rules` module checks snapshots.
+leader, and never runs ahead of the clocks. The `rules` module checks snapshots, and the
+`grants` module checks the read indexes that come with the write lock.
 
 The oracle reconstructs each log from `Persist` effects instead of trusting the core's own view.
 """
@@ -35,6 +36,7 @@ from raftcore.messages import (
     RequestVote,
     RequestVoteResponse,
 )
+from tests.support.simulated_core.grants import StaleGrants
 from tests.support.simulated_core.reference import Reference
 from tests.support.simulated_core.rules import SnapshotRules
 from tests.support.simulated_core.violation import Violation, is_quorum, same
@@ -63,6 +65,7 @@ class Oracle:
         self.proposed: dict[bytes, tuple[int, int]] = {}
         self._committed_data: set[bytes] = set()
         self.snapshots = SnapshotRules(self.reference, self.leaders)
+        self._stale_grants = StaleGrants(coverage)
 
     # ------------------------------------------------------------------ after each input
 
@@ -244,6 +247,8 @@ class Oracle:
             self._check_completeness(machine)
         elif core.role is not Role.LEADER:
             machine.leads_since = 0
+        self._stale_grants.collect(self.machines.values(), len(self.committed))
+        self._stale_grants.check(machine)
         if core.membership_index != machine.seen_membership_index:
             machine.seen_membership_index = core.membership_index
             self.snapshots.check_membership(machine)

@@ -46,6 +46,8 @@ class Transaction:
         self._rng = rng
         self._client = worker.client
         self._token = proposal_ids.next()
+        self._earlier_index = max(world.applied, default=0)
+        """The last entry that any machine had applied when the transaction began."""
 
     def run(self) -> None:
         try:
@@ -112,8 +114,19 @@ class Transaction:
             return None
         if knows_leader and snapshot[2] < before:
             raise Violation(f"a holder reads {snapshot[2]}, {before} were acknowledged before")
+        if state.is_proof:
+            self._check_proof(state.index, snapshot[0])
         self._has(WRITE_LOCK)
         return snapshot
+
+    def _check_proof(self, granted_index: int, snapshot_index: int) -> None:
+        """Check a grant that claims to be a proof. The transaction may never commit."""
+        self._world.coverage["a grant was a proof"] += 1
+        if not self._earlier_index <= granted_index <= snapshot_index:
+            raise Violation(
+                f"a holder on {self._machine.name} has a proof for entry {granted_index} and reads "
+                f"entry {snapshot_index}, but {self._earlier_index} was applied before"
+            )
 
     def _lock_rows(self, wait_policy: WaitPolicy) -> bool:
         keys = self._rng.sample((1, 2), self._rng.randint(1, 2))

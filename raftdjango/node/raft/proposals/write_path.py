@@ -118,6 +118,11 @@ class WritePath:
         core = self._raft_loop.core
         return core.role is not Role.LEADER or core.is_leader_in_doubt(monotonic_ms())
 
+    def is_read_index(self, index: int) -> bool:
+        # `Locks` accepts grants only from `self.leader`, and discards them when that changes.
+        leader = self.leader
+        return leader is not None and self._raft_loop.core.is_read_index(leader, index)
+
     def append_held_back(self, proposal_id: bytes) -> None:
         """Retry a proposal that was blocked by a lock."""
         self.forwards.retry(proposal_id)

@@ -16,7 +16,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.checks import registry
 from django.core.management import call_command
-from django.db import connection, connections, transaction
+from django.db import connections, transaction
 from greenlet import greenlet
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -30,47 +30,13 @@ from raftdjango.client.worker_waits import LOADING_TIMEOUT_S
 from raftdjango.consistency import bounded, linearizable, local
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction import transaction_mode, yield_lock
-from tests.support.backend.consistency_support import balance, clock, node
+from tests.support.backend.consistency_support import _raftnode, balance, clock, node
+from tests.support.backend.first_reads import READS
 from tests.support.backend.helpers import raw
 from tests.support.backend.models import Account
 
-__all__ = ["clock", "node"]
+__all__ = ["_raftnode", "clock", "node"]
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
-
-
-def in_transaction(mode, first):
-    def run():
-        with transaction_mode(mode), transaction.atomic():
-            return first()
-
-    return run
-
-
-def write_then_read():
-    Account.objects.create(name="eva")
-    return balance()
-
-
-FIRST_STATEMENTS = {
-    "query": balance,
-    "savepoint": transaction.atomic()(balance),
-    "pragma": lambda: (raw("PRAGMA user_version"), balance())[1],
-    "write": write_then_read,
-    "row lock": lambda: Account.objects.select_for_update().get().balance,
-    "skip_locked": lambda: Account.objects.select_for_update(skip_locked=True).get().balance,
-    "named lock": lambda: (connection.replication.transaction.acquire_write_lock(), balance())[1],
-}
-READS = {
-    "query": balance,
-    "raw SQL": lambda: raw("SELECT balance FROM backend_account")[0][0],
-    "iterator": lambda: next(Account.objects.iterator()).balance,
-    **{f"atomic, {name}": transaction.atomic()(first) for name, first in FIRST_STATEMENTS.items()},
-    **{
-        f"{mode}, {name}": in_transaction(mode, first)
-        for mode in ("IMMEDIATE", "DEFERRED")
-        for name, first in FIRST_STATEMENTS.items()
-    },
-}
 
 
 # -- When code waits -------------------------------------------------------------------------------
@@ -346,16 +312,6 @@ def test_the_check_command_reads_locally(node, monkeypatch):
     monkeypatch.setattr(registry.registry, "registered_checks", {query_in_a_check})
     node.down = True
     call_command("check", stdout=StringIO())
-
-
-@pytest.fixture
-def _raftnode(node, monkeypatch):
-    """Treat the node as the raftnode of a member that has peers."""
-    monkeypatch.setattr(read_waits, "starter_for", lambda alias: None)
-    monkeypatch.setattr(read_waits, "is_sole_member", lambda *args: False)
-    # The test database has no data directory, and its size depends on the preceding tests.
-    monkeypatch.setattr(read_waits, "_is_new_machine", lambda path: False)
-    monkeypatch.setattr(connection.replication.transaction.waiter, "_has_raftnode", True)
 
 
 @pytest.mark.usefixtures("_raftnode")

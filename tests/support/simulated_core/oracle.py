@@ -247,8 +247,7 @@ class Oracle:
             self._check_completeness(machine)
         elif core.role is not Role.LEADER:
             machine.leads_since = 0
-        self._stale_grants.collect(self.machines.values(), len(self.committed))
-        self._stale_grants.check(machine)
+        self._check_grants(machine)
         if core.membership_index != machine.seen_membership_index:
             machine.seen_membership_index = core.membership_index
             self.snapshots.check_membership(machine)
@@ -258,6 +257,11 @@ class Oracle:
             if is_still_leader:
                 raise Violation(f"{machine.id}: cluster time fell to {cluster_time_ms}")
         machine.seen_cluster_time_ms = cluster_time_ms
+
+    def _check_grants(self, machine: Machine) -> None:
+        if self.committed:
+            self._stale_grants.collect(self.machines.values(), self.committed[-1])
+            self._stale_grants.check(machine)
 
     def _check_election(self, leader: Machine) -> None:
         term = leader.leads_since

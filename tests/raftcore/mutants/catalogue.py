@@ -27,7 +27,7 @@ MUTANTS = tuple(
             *storage.TESTED,
             *early_commit.TESTED,
             *one_round_trip.TESTED,
-            *one_round_trip.SIMULATED,
+            *one_round_trip.GRANTS,
         ),
         key=lambda mutant: mutant.item or 1000,
     )

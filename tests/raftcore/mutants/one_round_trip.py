@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.raftcore.mutants.mutant import Mutant, tested
+from tests.raftcore.mutants.mutant import tested
 
 READS = "protocol/reads.py"
 IS_QUORUM = "_forms_quorum_with(node, follower)"
@@ -138,7 +138,7 @@ GRANT_EDITS = (
         "<= index <= log.last_index",
     ),
 )
-SIMULATED = tuple(
-    Mutant(0, f"a grant as proof: {name}", ((READS, before, after),))
+GRANTS = tuple(
+    tested(0, f"a grant as proof: {name}", READS, before, after, TESTS[0])
     for name, before, after in GRANT_EDITS
 )

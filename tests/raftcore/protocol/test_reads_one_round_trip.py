@@ -242,6 +242,24 @@ def test_last_index_is_a_read_index_where_two_nodes_are_a_quorum(voters, on_lead
         assert node.core.is_read_index(leading.name, leading.core.last_index) == expected
 
 
+@pytest.mark.parametrize(
+    ("membership", "expected"),
+    [
+        (Membership(frozenset("acd"), learners=frozenset("b")), False),
+        (Membership(frozenset("a"), learners=frozenset("b")), True),
+        (Membership(frozenset("abc"), voters_outgoing=frozenset("ade")), False),
+        (Membership(frozenset("abc"), voters_outgoing=frozenset("abd")), True),
+        (Membership(frozenset("bcd")), False),
+    ],
+    ids=["learner", "only voter", "one half", "both halves", "leader removes itself"],
+)
+def test_last_index_is_judged_by_the_membership_that_comes_with_it(membership, expected):
+    node = member("b")
+    change = Entry(1, 1, EntryKind.MEMBERSHIP, 0, encode_membership(membership))
+    node.receive(AppendEntries(1, "a", 0, 0, (change,), leader_commit=1, session=1))
+    assert node.core.is_read_index("a", 1) == expected
+
+
 def test_last_index_is_a_read_index_only_once_it_is_committed():
     node = member("b")
     entries = tuple(log_of(1, 1))

@@ -3,22 +3,21 @@
 A grant has the leader's last index. It is *stale* if a later leader has already committed an entry
 after that index, because a transaction that began just before the grant would miss that write.
 
-No grant is sent here. Instead, every replaced leader is assumed to grant the lock at every moment,
-as if its uncommitted entries did or did not exist. Each of these grants is shown to every node for
-the rest of the run. That covers all delays, losses and restarts at once, and does not change the
-events of a seed.
+No grant is sent here. Instead, every replaced leader is assumed to grant the lock until it learns of
+a later term, as if its clock never made it step down, and with or without its uncommitted entries.
+Each of these grants is shown to every node for the rest of the run. That covers all delays, losses
+and restarts at once, and does not change the events of a seed.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftcore import Role
 from tests.support.simulated_core.violation import Violation
 
 if TYPE_CHECKING:
     from collections import Counter
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from raftcore import Entry
     from tests.support.simulated_core.machine import Machine
@@ -27,7 +26,8 @@ if TYPE_CHECKING:
 class StaleGrants:
     """The stale grants that replaced leaders could have sent."""
 
-    def __init__(self, coverage: Counter[str]) -> None:
+    def __init__(self, coverage: Counter[str], leaders: Mapping[int, str]) -> None:
+        self._leaders = leaders
         self._coverage = coverage
         self._indexes: dict[tuple[str, int], tuple[int, int]] = {}
         """The lowest and the highest index of the stale grants, by leader and term."""
@@ -38,10 +38,11 @@ class StaleGrants:
             if not machine.up:
                 continue
             core = machine.core
-            if core.role is Role.LEADER and core.current_term < last_committed.term:
+            term = core.current_term
+            if term < last_committed.term and self._leaders.get(term) == machine.id:
                 self._coverage["a replaced leader could grant the lock"] += 1
                 highest = min(core.last_index, last_committed.index - 1)
-                self._indexes[machine.id, core.current_term] = core.commit_index, highest
+                self._indexes[machine.id, term] = core.commit_index, highest
 
     def check(self, machine: Machine) -> None:
         """Check that a node takes no stale grant for a proof."""

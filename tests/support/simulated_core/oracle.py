@@ -65,7 +65,7 @@ class Oracle:
         self.proposed: dict[bytes, tuple[int, int]] = {}
         self._committed_data: set[bytes] = set()
         self.snapshots = SnapshotRules(self.reference, self.leaders)
-        self._stale_grants = StaleGrants(coverage)
+        self._stale_grants = StaleGrants(coverage, self.leaders)
 
     # ------------------------------------------------------------------ after each input
 

@@ -50,10 +50,10 @@ def _empty_tables() -> None:
     models = list(apps.get_app_config("sweep").get_models(include_auto_created=True))
     models.sort(key=lambda model: bool(model._meta.auto_created))
     tables = [model._meta.db_table for model in reversed(models) if model.objects.exists()]
+    sql = 'TRUNCATE "{}" CASCADE' if connection.vendor == "postgresql" else 'DELETE FROM "{}"'
     with connection.cursor() as cursor:
         for table in tables:
-            is_postgresql = connection.vendor == "postgresql"
-            cursor.execute(f"TRUNCATE {table} CASCADE" if is_postgresql else f"DELETE FROM {table}")
+            cursor.execute(sql.format(table), ())
 
 
 @contextmanager

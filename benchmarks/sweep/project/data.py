@@ -6,6 +6,9 @@ keys that differ between the systems, so a case's result must not contain them.
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
+
+from django.apps import apps
 from django.core.management.color import no_style
 from django.db import connection
 from django.db.models import Count, Model, Sum
@@ -14,16 +17,27 @@ from benchmarks.sweep.project.models import Author, Book, Reading, Tag
 
 AUTHORS = 10
 """The number of authors among whom books and readings are divided."""
+CAPTURED_ROWS_MAX = 10_000
+"""Smaller tables are filled in the ordinary way, because SQL counts as a change of the schema."""
 
 
 def insert(table: str, count: int, **expressions: str) -> None:
     """Insert rows with one statement. Each column is an SQL expression of the row's number `n`."""
-    with connection.cursor() as cursor:
+    with _sent_as_sql_if_large(count), connection.cursor() as cursor:
         cursor.execute(
             f"INSERT INTO {table} ({', '.join(expressions)}) WITH RECURSIVE numbers(n) AS "
             f"(SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {count}) "
             f"SELECT {', '.join(expressions.values())} FROM numbers"
         )
+
+
+def _sent_as_sql_if_large(count: int) -> AbstractContextManager[None]:
+    """Save the half minute that capturing a million rows would take, as `flush` does."""
+    if count <= CAPTURED_ROWS_MAX or not apps.is_installed("raftdjango"):
+        return nullcontext()
+    from raftdjango.backends.sqlite3.replication import replication_of
+
+    return replication_of(connection).as_statements()
 
 
 def add(model: type[Model], count: int, **expressions: str) -> None:

@@ -68,6 +68,15 @@ def executemany_updates(size: int) -> object:
     return reading_totals()
 
 
+@case(SQL, "`executemany()` of {size} `DELETE`s in nested `atomic()`", size=5000, baseline=SQLITE)
+def executemany_deletes(size: int) -> object:
+    add_readings(size)
+    keys = [(n + 1,) for n in range(size)]
+    with timed(), atomic(), atomic(), connection.cursor() as cursor:
+        cursor.executemany("DELETE FROM sweep_reading WHERE id = %s", keys)
+    return reading_totals()
+
+
 @case(SQL, "`INSERT ... SELECT` of {size} rows", size=10_000, baseline=SQLITE)
 def insert_select(size: int) -> object:
     add_readings(size)

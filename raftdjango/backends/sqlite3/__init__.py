@@ -46,6 +46,7 @@ capture/              records changed rows, and rejects SQL that would bypass th
 blind/                converts writes to operations that only the appliers execute
 backfills.py          detects large writes in migrations that can be replicated as SQL
 large_changes.py      sends a large UPDATE or DELETE in a transaction without its rows
+large_batches.py      does the same for a large `executemany()`
 large_inserts.py      sends a large insert in chunks
 
 Errors:

@@ -28,7 +28,7 @@ from raftdjango.backends.sqlite3.capture.packing import (
 )
 from raftdjango.backends.sqlite3.cursor import BlindResult
 from raftdjango.backends.sqlite3.history import StatementResult
-from raftdjango.backends.sqlite3.large_changes import LargeChanges
+from raftdjango.backends.sqlite3.large_batches import LargeBatches
 from raftdjango.backends.sqlite3.local_transaction import Interrupted, LocalState
 from raftdjango.backends.sqlite3.planner import Planner
 from raftdjango.backends.sqlite3.replay import replay
@@ -64,7 +64,7 @@ class Executor:
         self.proposer = proposer
         self.planner = Planner(local, proposer)
         self.packer = Packer(local.capture, lambda: proposer.client)
-        self._large_changes = LargeChanges(local, self.planner, self.packer, lock)
+        self._large_changes = LargeBatches(local, self.planner, self.packer, lock)
         self.state = TransactionState(local)
         lock.state = self.state
 

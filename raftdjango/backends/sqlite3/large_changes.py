@@ -63,7 +63,7 @@ _BATCH_SQL = ", ".join(["%s"] * 100)
 """Identifies a batch of a larger job. `delete()` removes its objects in lists of 100 keys."""
 
 
-class _Plan(NamedTuple):
+class Plan(NamedTuple):
     """How to describe the effect of a large statement."""
 
     spec: TableSpec
@@ -80,11 +80,11 @@ class _Plan(NamedTuple):
 class _IsLarge(Exception):
     """Aborts the capture of a statement."""
 
-    def __init__(self, plan: _Plan) -> None:
+    def __init__(self, plan: Plan) -> None:
         self.plan = plan
 
 
-class _NotListable(Exception):
+class NotListable(Exception):
     """The changed rows cannot be listed, so they must be captured after all."""
 
 
@@ -122,13 +122,13 @@ class LargeChanges:
 
     # -- Deciding ---------------------------------------------------------------------------------
 
-    def _plan_batch(self, statement: UserStatement) -> _Plan | None:
+    def _plan_batch(self, statement: UserStatement) -> Plan | None:
         """Plan a statement that is too small to be noticed, but is one of many."""
         if _BATCH_SQL in statement.sql and self._local.capture.length() >= JOURNAL_ROWS_MIN:
             return self._plan(statement)
         return None
 
-    def _capture_unless_large(self, statement: UserStatement) -> _Plan | None:
+    def _capture_unless_large(self, statement: UserStatement) -> Plan | None:
         """Execute a statement with capture. If it is large, undo it and return its plan."""
         write = partial(execute_write, self._local, statement, self._planner)
         try:
@@ -156,7 +156,7 @@ class LargeChanges:
             if plan := self._plan(statement):
                 raise _IsLarge(plan)
 
-    def _plan(self, statement: UserStatement) -> _Plan | None:
+    def _plan(self, statement: UserStatement) -> Plan | None:
         """Return the plan for a statement, or None if its rows must be captured."""
         target = self._target(statement)
         if target is None:
@@ -164,7 +164,7 @@ class LargeChanges:
         spec, columns = target
         change = self._evaluated_part(spec, statement.sql, statement.params)
         if change is not None:
-            return _Plan(spec, change, lists_keys=False)
+            return Plan(spec, change, lists_keys=False)
         if len(spec.table.key) > 1:
             return None
         # If the first WHERE belongs to a subquery, the text before it is not accepted.
@@ -174,7 +174,7 @@ class LargeChanges:
             change = self._evaluated_part(spec, head, statement.params[:count])
         if change is None and len(columns) > LISTED_COLUMNS_MAX:
             return None
-        return _Plan(spec, change or ChangeWhere(spec.table, columns, "", ()), lists_keys=True)
+        return Plan(spec, change or ChangeWhere(spec.table, columns, "", ()), lists_keys=True)
 
     def _target(self, statement: UserStatement) -> tuple[TableSpec, tuple[int, ...]] | None:
         """Return the table and the assigned columns, if the statement changes rows in any order."""
@@ -219,7 +219,7 @@ class LargeChanges:
 
     # -- Executing --------------------------------------------------------------------------------
 
-    def _try_without_capture(self, statement: UserStatement, plan: _Plan) -> bool:
+    def _try_without_capture(self, statement: UserStatement, plan: Plan) -> bool:
         """Execute a statement and record its operations. Return False if it has been undone."""
         local = self._local
         try:
@@ -233,14 +233,14 @@ class LargeChanges:
                 self._execute_and_record(statement, plan)
         except BaseException as error:
             local.capture.sync_after_rollback()
-            if not (isinstance(error, _NotListable) and local.connection.in_transaction):
+            if not (isinstance(error, NotListable) and local.connection.in_transaction):
                 raise
             return False
         finally:
             self._is_uncaptured = False
         return True
 
-    def _execute_and_record(self, statement: UserStatement, plan: _Plan) -> None:
+    def _execute_and_record(self, statement: UserStatement, plan: Plan) -> None:
         connection = self._local.connection
         spec_number = self._local.capture.uninstall(plan.spec)
         if not plan.lists_keys:
@@ -258,7 +258,7 @@ class LargeChanges:
             self._packer.append(self._listing_operations(plan, table, count), spec_number)
         except (sqlite3.Error, TransactionTooLarge) as error:
             # Captured rows can have text that is not valid UTF-8, and they repeat no keys.
-            raise _NotListable from error
+            raise NotListable from error
         connection.unguarded(f"DELETE FROM temp.{table}")
 
     def _run(self, statement: UserStatement) -> int:
@@ -288,7 +288,7 @@ class LargeChanges:
             check_memory(RESERVE_BYTES)
             self._memory_checked_at = time.monotonic()
 
-    def _create_listing_trigger(self, plan: _Plan, keyword: str) -> str:
+    def _create_listing_trigger(self, plan: Plan, keyword: str) -> str:
         """Record the key and the listed values of each changed row. Return the table's name."""
         table = plan.spec.table
         values = [f"OLD.{quote(table.columns[table.key[0]])}"]
@@ -302,19 +302,19 @@ class LargeChanges:
         )
         return name
 
-    def _listing_operations(self, plan: _Plan, table: str, count: int) -> Iterator[ChangeWhere]:
+    def _listing_operations(self, plan: Plan, table: str, count: int) -> Iterator[ChangeWhere]:
         size = VALUES_PER_OPERATION if plan.listed_columns else KEYS_PER_OPERATION
         connection = self._local.connection
         with connection.lock, closing(sqlite3.Cursor(connection)) as cursor:
             cursor.execute(f"SELECT * FROM temp.{table} ORDER BY c0")
             while rows := cursor.fetchmany(size):
                 count -= len(rows)
-                yield _listing_operation(plan, *zip(*rows, strict=True))
+                yield listing_operation(plan, *zip(*rows, strict=True))
         if count:
-            raise _NotListable  # A primary key is NULL.
+            raise NotListable  # A primary key is NULL.
 
 
-def _listing_operation(plan: _Plan, keys: Row, *new_values: Row) -> ChangeWhere:
+def listing_operation(plan: Plan, keys: Row, *new_values: Row) -> ChangeWhere:
     """Return the operation for the rows with the given sorted keys."""
     change = plan.change
     table = change.table

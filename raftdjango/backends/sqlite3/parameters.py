@@ -6,6 +6,7 @@ import os
 import pickle
 import weakref
 from collections.abc import Mapping
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.fileio.temporary import RawTemporaryFile
@@ -19,6 +20,8 @@ VALUE_BYTES = 32
 """Approximate memory usage of one parameter, excluding the contents of a string or blob."""
 IN_MEMORY_BYTES_MAX = 32 * 1024 * 1024
 """Size above which the parameters of an `executemany()` call are spilled to a temporary file."""
+_GROUP_LENGTH = 32
+_PLAIN_SEQUENCES = frozenset({list, tuple})
 
 
 def copy_params(params: Any) -> Any:
@@ -69,9 +72,9 @@ def copy_param_sets(param_sets: Iterable[Any]) -> Iterable[Any]:
     buffer = None
     batch = []
     batch_bytes = 0
-    for params in map(copy_params, param_sets):
-        batch.append(params)
-        batch_bytes += estimate_memory(params)
+    for copies, size in _copy_in_groups(param_sets):
+        batch += copies
+        batch_bytes += size
         if batch_bytes > IN_MEMORY_BYTES_MAX:
             if buffer is None:
                 buffer = SpillBuffer([])
@@ -82,6 +85,27 @@ def copy_param_sets(param_sets: Iterable[Any]) -> Iterable[Any]:
         return batch
     buffer.extend(batch)
     return buffer
+
+
+def _copy_in_groups(param_sets: Iterable[Any]) -> Iterator[tuple[Iterable[Any], int]]:
+    """Yield copies of a few parameter sets at a time, and their approximate memory usage."""
+    # An iterator could modify a parameter set as soon as it is asked for the next.
+    groups = chunks_of(param_sets, _GROUP_LENGTH) if type(param_sets) is list else zip(param_sets)
+    for group in groups:
+        if _PLAIN_SEQUENCES.issuperset(map(type, group)):
+            values = tuple(chain.from_iterable(group))
+            if STORAGE_TYPES.issuperset(map(type, values)):
+                yield map(tuple, group), estimate_memory(values) + 2 * VALUE_BYTES * len(group)
+                continue
+        copies = list(map(copy_params, group))
+        yield copies, sum(map(estimate_memory, copies))
+
+
+def chunks_of(param_sets: list[Any] | SpillBuffer, length_max: int) -> Iterator[list[Any]]:
+    """Split a result of `copy_param_sets()` into lists, each of which fits in memory."""
+    for batch in param_sets.batches() if isinstance(param_sets, SpillBuffer) else [param_sets]:
+        for start in range(0, len(batch), length_max):
+            yield batch[start : start + length_max]
 
 
 class SpillBuffer:
@@ -112,10 +136,14 @@ class SpillBuffer:
         return len(data) if is_stored else 0
 
     def __iter__(self) -> Iterator[Any]:
+        return chain.from_iterable(self.batches())
+
+    def batches(self) -> Iterator[list[Any]]:
+        """Yield the items in the batches in which they were added."""
         for batch in self._batches:
             if isinstance(batch, range):
                 self._file.seek(batch.start)
                 # Unpickling is safe: the file has no name, so no other process can write to it.
-                yield from pickle.loads(self._file.read(len(batch)))  # noqa: S301
+                yield pickle.loads(self._file.read(len(batch)))  # noqa: S301
             else:
-                yield from batch
+                yield batch

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 from unittest import mock
 
-from raftdjango.backends.sqlite3 import large_changes
+from raftdjango.backends.sqlite3 import large_batches, large_changes
 from raftdjango.backends.sqlite3.capture import triggers
 
 if TYPE_CHECKING:
@@ -21,5 +21,6 @@ def every_change_is_large() -> Iterator[None]:
         mock.patch.multiple(
             large_changes, JOURNAL_ROWS_MIN=0, KEYS_PER_OPERATION=3, VALUES_PER_OPERATION=2
         ),
+        mock.patch.multiple(large_batches, EXECUTIONS_MIN=1, CHUNK_EXECUTIONS=3),
     ):
         yield

@@ -12,6 +12,7 @@ import sqlite3
 import weakref
 from contextlib import contextmanager
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from django.db import OperationalError
@@ -137,7 +138,7 @@ class Packer:
         if failure is not None:
             raise PackingFailed(failure)
 
-    def append(self, changes: Iterable[Operation], spec_number: int) -> None:
+    def append(self, changes: Iterable[Operation], spec_number: int, part_length: int = 1) -> None:
         """Add operations on one table to the end of the journal. Call this between statements."""
         capture = self._capture
         client = self._client()
@@ -146,14 +147,19 @@ class Packer:
         packed = list(journal.packed)
         size = journal.packed_bytes
         origins = frozenset({(spec_number, UNCAPTURED)})
-        for change in changes:
-            part = pack([change], capture.positions, client.format_version())
+        remaining = iter(changes)
+        while batch := list(islice(remaining, part_length)):
+            part = pack(batch, capture.positions, client.format_version())
             size += len(part.data)
             if size > client.transaction_bytes_max:
                 raise too_large(client.transaction_bytes_max)
             packed.append(PackedRows(part, journal.length + 1, size, origins))
         if len(packed) > len(journal.packed):
             capture.replace_rows(packed)
+
+    def used_share(self) -> float:
+        """Return the share of `TRANSACTION_BYTES_MAX` that the packed rows take."""
+        return self._capture.read().packed_bytes / self._client().transaction_bytes_max
 
     def operations(self, journal: Journal) -> Sequence[Operation]:
         """Return all operations in the journal, both packed and unpacked."""

@@ -318,6 +318,23 @@ CONDITIONS = [
     ' WHERE "id" IN (SELECT "u" FROM "c" WHERE "a" >= %s)',
     ' WHERE "b" LIKE \'b%%\' AND "id" <> %s',
 ]
+BATCHES = [
+    "INSERT INTO c (a, b, r, u) VALUES (%s, %s, '0.1', %s)",
+    "INSERT INTO p (a, b, r, u) VALUES (%s, %s, 1, %s)",
+    "INSERT INTO {} VALUES (%s + 6, %s, 1.5, %s, NULL)",
+    "INSERT INTO {} VALUES (%s, 1, 'new', 0.5, NULL)",
+    "INSERT OR REPLACE INTO {} VALUES (%s, %s, 'new', 0.5, NULL)",
+    "INSERT INTO {} VALUES (%s, %s, 'b', 0, NULL) ON CONFLICT DO NOTHING",
+    "UPDATE {} SET a = %s WHERE id = %s",
+    "UPDATE {} SET a = a * %s, r = r / 3, b = b || %s WHERE id = %s",
+    "UPDATE {} SET b = iif(a = %s, CAST(x'61ff' AS TEXT), 'x') || id WHERE id = %s",
+    "UPDATE {} SET u = %s WHERE id = %s",
+    "UPDATE {} SET id = id + %s WHERE id = %s",
+    "UPDATE {} SET a = %s WHERE u = %s",
+    "UPDATE {} SET a = 0 WHERE a = %s OR id = %s",
+    "DELETE FROM {} WHERE id = %s",
+    "DELETE FROM {} WHERE id > %s",
+]
 
 
 class Twins:
@@ -354,6 +371,19 @@ class Twins:
         )
         self.execute(sql, tuple(draw.randrange(12) for _ in range(sql.count("%s"))))
 
+    def random_batch(self):
+        draw = self.random
+        sql = draw.choice(BATCHES).format(draw.choice([*TABLES]))
+        width = sql.count("%s")
+        rows = [
+            [draw.choice([int, int, str])(draw.randrange(14)) for _ in range(width)]
+            for _ in range(draw.randrange(1, 8))
+        ]
+        with connection.cursor() as cursor:
+            ours = self.outcome(lambda: cursor.executemany(sql, rows).rowcount)
+        stock_sql = sql % (("?",) * width)
+        assert ours == self.outcome(lambda: self.stock.executemany(stock_sql, rows).rowcount), sql
+
     def random_steps(self, depth=0):
         for _ in range(self.random.randrange(1, 5)):
             step = self.random.randrange(10)
@@ -365,6 +395,8 @@ class Twins:
                 if self.random.randrange(2):
                     self.execute(f"ROLLBACK TO s{depth}")
                 self.execute(f"RELEASE s{depth}")
+            elif step > 6:
+                self.random_batch()
             else:
                 self.random_write()
 

@@ -48,6 +48,11 @@ def holds_back(node: Node, leader_state: LeaderState, progress: Progress) -> boo
     )
 
 
+def has_updates(node: Node, progress: Progress, through: int) -> bool:
+    """Return whether this follower is missing the commit index, or entries up to `through`."""
+    return progress.next_index <= through or progress.needs_commit_index(node.log.commit_index)
+
+
 def release(node: Node, member: NodeId, index: int) -> None:
     """Suspend batching for `member` until it can commit `index`, which its reads wait for."""
     if node.leader_state is not None and member in node.leader_state.progress:

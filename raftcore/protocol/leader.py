@@ -88,7 +88,7 @@ def replicate(node: Node) -> None:
         elif batching.holds_back(node, leader_state, progress):
             if not progress.came_late:
                 _send_entries(node, leader_state, member, progress, through, progress.commit_sent)
-            if progress.next_index <= through or progress.needs_commit_index(node.log.commit_index):
+            if batching.has_updates(node, progress, through):
                 due.append(progress.gather_until_ms)
         else:
             _send_updates(node, leader_state, member, progress, through)

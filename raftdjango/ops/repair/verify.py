@@ -16,6 +16,7 @@ from raftdjango.fileio.progress import no_progress
 from raftdjango.node.database.comparing import POLL_INTERVAL_S, DigestDeadline, diverging_tables
 from raftdjango.node.link.calls import GetDigests
 from raftdjango.node.link.remote import TIMEOUT_S, Caller
+from raftdjango.node.tasks import backoff_delays
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import wait_for_leader, wait_until_open
 from raftdjango.ops.local_node import propose
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 
 STEPS_PER_MEMBER = 1000
 """Number of steps that each member contributes to the progress bar."""
+FIRST_POLL_DELAY_S = 0.02
+"""Delay before asking a member again. It is short because small databases are compared quickly."""
 
 
 class MemberComparison(NamedTuple):
@@ -84,6 +87,7 @@ def await_comparisons(
 
     def fetch_digests(member: MemberStatus) -> Digests | str | None:
         deadline = DigestDeadline(size)
+        delays_s = backoff_delays(FIRST_POLL_DELAY_S, POLL_INTERVAL_S)
         try:
             with caller.member(member["id"], member["address"], call_timeout_s) as node:
                 while time.monotonic() < until:
@@ -93,7 +97,7 @@ def await_comparisons(
                         report_progress(member, 1, 1)
                         return digests
                     report_progress(member, response.offset, response.size)
-                    time.sleep(POLL_INTERVAL_S)
+                    time.sleep(next(delays_s))
         except OSError as error:
             del steps_done[member["id"]]
             if time.monotonic() < until:

@@ -57,7 +57,7 @@ class WorkerStart(StrEnum):
     AFTER_PAUSE = "after_pause"
     """After the page check, and after the deploy has paused the other machines' workers."""
     AT_ONCE = "at_once"
-    """Together with the web server, because the release works on another machine."""
+    """No later than the web server, because the release works on another machine."""
 
 
 def runs_release(site: Site, release_id: str) -> bool:
@@ -189,13 +189,21 @@ def activate(
     if applications_only:
         files = _with_installed_raftnode(site, files)
         keep_raftnode = True
+    starts_workers_first = _can_start_workers_first(site, release_id, files, uploads, worker_start)
     with Diversion(site, drain=drain) as diversion:
         try:
-            _stop_applications(site, diversion)
-            # The previous code can save no more uploads now. It is still installed, so the next
-            # deploy repeats an import that is interrupted.
-            releases.import_uploads(site, release, uploads)
-            _start(site, files, diversion, keep_raftnode=keep_raftnode, worker_start=worker_start)
+            if starts_workers_first:
+                # Workers start slowest, because Celery waits a second for other workers to reply.
+                _install_with_raftnode(site, files, keep_raftnode=True)
+                workers.start(site)
+                _stop_web_server(site, diversion)
+            else:
+                _stop_applications(site, diversion)
+                # The previous code can save no more uploads now. It is still installed, so the next
+                # deploy repeats an import that is interrupted.
+                releases.import_uploads(site, release, uploads)
+                _install_with_raftnode(site, files, keep_raftnode=keep_raftnode)
+            _start(site, files, diversion, worker_start)
         except (StepFailed, OSError) as error:
             if worker_start == WorkerStart.AFTER_PAUSE:
                 server.notify(RESUME_EVENT)
@@ -218,6 +226,21 @@ def _finish_background_work(site: Site) -> None:
         workers.start(site)
         raise StepFailed(f"{error}\nThis machine keeps running the previous release.") from None
     pausing.stop_watching()
+
+
+def _can_start_workers_first(
+    site: Site, release_id: str, files: Files, uploads: dict[str, str], worker_start: WorkerStart
+) -> bool:
+    """Return whether the release may be installed while the previous web server is running.
+
+    Stopping that server depends on the installed files, so they may differ only in the release.
+    """
+    if worker_start != WorkerStart.AT_ONCE or uploads or visitors.is_in_maintenance(site):
+        return False
+    current_id = site.current_link.resolve().name
+    installed = services.installed_files(site)
+    renamed = {path: text.replace(current_id, release_id) for path, text in installed.items()}
+    return renamed == files and raftnode.fits(site, release_id)
 
 
 def _with_installed_raftnode(site: Site, files: Files) -> Files:
@@ -301,7 +324,8 @@ def _roll_back(site: Site, files: Files, diversion: Diversion, *, keep_raftnode:
     services.started_units.clear()  # The new release's crashes must not fail the rollback.
     try:
         _stop_applications(site, diversion)
-        _start(site, files, diversion, keep_raftnode=keep_raftnode)
+        _install_with_raftnode(site, files, keep_raftnode=keep_raftnode)
+        _start(site, files, diversion, WorkerStart.AFTER_CHECK)
     except (StepFailed, OSError) as error:
         # Leave the machine as it was found. Its health URL decides whether it gets visitors.
         units = services.permanent_units(site, files)
@@ -320,8 +344,13 @@ def _roll_back(site: Site, files: Files, diversion: Diversion, *, keep_raftnode:
 
 def _stop_applications(site: Site, diversion: Diversion) -> None:
     """Stop the processes that need the raftnode in order to finish their work."""
-    units = _application_units(site)
     workers.stop(site)
+    _stop_web_server(site, diversion)
+
+
+def _stop_web_server(site: Site, diversion: Diversion) -> None:
+    """Divert the visitors, and stop the web server and the alert service."""
+    units = _application_units(site)
     diversion.begin()
     diversion.stop([unit for unit in (site.web_unit, site.alerts_unit) if unit in units])
 
@@ -332,20 +361,17 @@ def _install(site: Site, files: Files) -> None:
         durable.remove(site.raftnode_env_file)
 
 
-def _start(
-    site: Site,
-    files: Files,
-    diversion: Diversion,
-    *,
-    keep_raftnode: bool,
-    worker_start: WorkerStart = WorkerStart.AFTER_CHECK,
-) -> None:
-    """Install the files, and put the machine back into service."""
+def _install_with_raftnode(site: Site, files: Files, *, keep_raftnode: bool) -> None:
+    """Replace the installed files, and wait until a raftnode is ready."""
     services.remove_other_units(site, files)
     _install(site, files)
     if not keep_raftnode:
         services.stop([site.raftnode_unit])
     wait_for_raftnode(site)
+
+
+def _start(site: Site, files: Files, diversion: Diversion, worker_start: WorkerStart) -> None:
+    """Put the machine back into service with the installed files."""
     started_workers = _start_applications(site, files, diversion, worker_start)
     if worker_start == WorkerStart.AFTER_PAUSE:
         # Visitors return last, because a rollback would leave their new tasks to the old workers.

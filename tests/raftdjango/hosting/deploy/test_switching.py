@@ -1,5 +1,6 @@
 """A rolling deploy strands no task, and reports the services that crash meanwhile."""
 
+import itertools
 from contextlib import nullcontext
 
 import pytest
@@ -158,3 +159,74 @@ def test_web_workers_must_not_keep_crashing(new_fleet, monkeypatch, line, count,
     monkeypatch.setattr(services.StartedUnit, "read_log", lambda unit, lines: log)
     with pytest.raises(OperationAborted, match="have crashed") if fails else nullcontext():
         new_fleet(1).deploy(1)
+
+
+# -- A release that changes only the code ----------------------------------------------------------
+
+
+@pytest.fixture
+def steady_fleet(new_fleet):
+    fleet = new_fleet(3)
+    fleet.raftnode_code = "unchanged"
+    fleet.deploy(1)
+    return fleet
+
+
+@pytest.mark.parametrize("change", ["code", "units", "raftnode", "uploads"])
+def test_later_machines_start_their_workers_first_if_only_the_code_changes(steady_fleet, change):
+    fleet = steady_fleet
+    if change == "raftnode":
+        fleet.raftnode_code = "changed"
+    if change == "uploads":
+        fleet.config.migrate.append("files")
+        fleet.deploy(1, restart_raftnodes=True)
+        fleet.layout = {"storages": {"default": "replicated:files/default"}}
+    early_nodes = set()
+
+    def watch(kind):
+        fleet.assert_available()
+        assert not can_strand_task(fleet)
+        for node, host in fleet.hosts.items():
+            if (host.versions().get(WEB), host.versions().get(CELERY)) == (1, 2):
+                early_nodes.add(node)
+
+    fleet.on_step = watch
+    fleet.deploy(2, units=UNITS if change == "units" else (RAFTNODE, WEB, CELERY))
+    assert early_nodes == ({"n2", "n3"} if change == "code" else set())
+
+
+def test_worker_that_crashes_while_the_web_server_stops_causes_a_rollback(steady_fleet):
+    fleet = steady_fleet
+    host = fleet.hosts["n2"]
+
+    def crash_once(kind):
+        if host.versions().get(CELERY) == 2 and WEB not in host.running:
+            host.starts.append(CELERY)
+            fleet.require_availability()
+
+    fleet.on_step = crash_once
+    with pytest.raises(OperationAborted, match=f"(?s)n2: {CELERY} exited.*previous release"):
+        fleet.deploy(2)
+    assert versions(fleet, WEB) == versions(fleet, CELERY) == [2, 1, 1]
+
+
+@pytest.mark.parametrize("count", range(8))
+def test_switch_of_a_later_machine_survives_a_power_failure(steady_fleet, count):
+    fleet = steady_fleet
+    changes = itertools.count()
+
+    def cut_power(kind):
+        fleet.assert_available()
+        is_switching = "n2: Restarting the services." in fleet.dialog.messages
+        if is_switching and kind == "change" and next(changes) == 2 * count:
+            raise Interrupted
+
+    fleet.dialog.messages.clear()
+    fleet.on_step = cut_power
+    with pytest.raises(Interrupted):
+        fleet.deploy(2)
+    fleet.hosts["n2"].power_off()
+    fleet.hosts["n2"].boot()
+    fleet.require_availability()
+    fleet.deploy(2)
+    fleet.assert_runs(2)

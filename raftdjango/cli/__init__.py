@@ -9,9 +9,9 @@ arguments.py          the arguments that several commands share
 restoring.py          the part of a restore that several commands share
 main.py               the console script, which selects the command
 parser.py             parses a command line, and formats a command's help
-sites.py              selects the deployed site that a command acts on
+sites.py              selects the project and the deployed site that a command acts on
 local.py              passes a command to `manage.py raftctl` on this machine instead
-project.py            finds the project, and loads it through manage.py
+project.py            loads the project through manage.py
 context.py            runs a command on the developer's computer, and sends it to a machine
 operator_commands.py  runs `raftctl` and its siblings without manage.py
 """

@@ -79,12 +79,12 @@ def _run(entry: Entry, words: list[str]) -> None:
 
 
 def _run_in_project(entry: Entry, words: list[str], target: Namespace) -> None:
-    from raftdjango.cli import local, project
+    from raftdjango.cli import local, sites
 
     try:
-        manage_py = project.find_manage_py(Path.cwd())
+        manage_py = sites.find_manage_py(Path.cwd())
         is_local = local.is_selected(entry, target, manage_py)
-        module = None if is_local else project.select_module(entry, target, manage_py)
+        module = None if is_local else sites.select_module(entry, target, manage_py)
     except UsageError:
         if not entry.is_light:  # A mistake in the command line comes first.
             _set_up_without_project()
@@ -92,8 +92,10 @@ def _run_in_project(entry: Entry, words: list[str], target: Namespace) -> None:
         raise
     if is_local:
         local.run(entry, words, manage_py, target)
+    from raftdjango.cli.project import load_for
+
     Origin.directory = Path.cwd()
-    project.load_for(entry, target, words, manage_py, module)
+    load_for(entry, target, words, manage_py, module)
     from raftdjango.cli.context import Invocation
 
     Invocation(entry, Parser(entry).parse(words)).run_from_argv(["raftdjango", entry.name])

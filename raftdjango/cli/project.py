@@ -1,9 +1,8 @@
-"""Find the project, and load it in this process as its `manage.py` would."""
+"""Load the project in this process as its `manage.py` would."""
 
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 import traceback
 from contextlib import suppress
@@ -14,10 +13,9 @@ import django
 from django.apps import apps
 from django.conf import ENVIRONMENT_VARIABLE, settings
 
-from raftdjango.cli.sites import select_settings
+from raftdjango.cli.sites import find_manage_py
 from raftdjango.init.manage_py import run_until_command
 from raftdjango.management.isolation import isolation
-from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.messages.upgrades import UPGRADE_STEPS
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.settings import missing_variables
@@ -26,47 +24,6 @@ if TYPE_CHECKING:
     from argparse import Namespace
 
     from raftdjango.cli.catalog import Entry
-
-
-def find_manage_py(start: Path) -> Path:
-    """Return the nearest `manage.py`, without leaving the repository."""
-    visited = []
-    for directory in (start, *start.parents):
-        visited.append(directory)
-        path = directory / "manage.py"
-        # Another user could leave a script in a shared directory such as /tmp.
-        if path.is_file() and path.stat().st_uid in _trusted_owners(start, path):
-            return path
-        if (directory / ".git").exists():
-            return _find_below(visited)
-    return _find_below([start])
-
-
-def _trusted_owners(start: Path, path: Path) -> set[int]:
-    return {0, (path if path.parent == start else start).stat().st_uid}
-
-
-def _find_below(directories: list[Path]) -> Path:
-    """Return the `manage.py` of a project that keeps it in a subdirectory such as `src`.
-
-    The nearest directory is searched first, because a repository may contain several projects.
-    """
-    candidates: list[Path] = next(filter(None, map(_scripts_below, directories)), [])
-    if len(candidates) != 1:
-        raise UsageError(
-            f"There is no manage.py in {directories[0]}. Run this command in the directory that "
-            "contains your project's manage.py."
-        )
-    return candidates[0]
-
-
-def _scripts_below(directory: Path) -> list[Path]:
-    owner = directory.stat().st_uid
-    return [
-        path
-        for path in directory.glob("*/manage.py")
-        if path.is_file() and path.stat().st_uid == owner and not path.with_name(".git").exists()
-    ]
 
 
 def import_from_working_directory() -> None:
@@ -86,20 +43,10 @@ def enter(manage_py: Path, arguments: list[str]) -> None:
     sys.argv = [str(manage_py), *arguments]
 
 
-def select_module(entry: Entry, target: Namespace, manage_py: Path) -> str | None:
-    """Return the settings module that a command needs, or None for the choice of `manage.py`."""
-    module: str | None = target.settings
-    if not entry.uses_ssh:
-        return module
-    if target.site and module:
-        raise UsageError("--site and --settings both select the site. Omit one of them.")
-    return _select_site(manage_py, entry, target.site or module)
-
-
 def load_for(
     entry: Entry, target: Namespace, words: list[str], manage_py: Path, module: str | None
 ) -> None:
-    """Set up Django with the settings that `select_module()` has returned."""
+    """Set up Django with the settings that `sites.select_module()` has returned."""
     is_remote = entry.uses_ssh
     # Settings and apps recognize an operator command by the name `raftctl`. If manage.py passes its
     # arguments to another process, the invalid option keeps that process from running a command.
@@ -139,18 +86,6 @@ def load_in_container(arguments: list[str]) -> None:
             f"The settings in {settings.SETTINGS_MODULE} do not use raftdjango. Run 'raftdjango "
             f"init --container', or set {ENVIRONMENT_VARIABLE} to the production settings."
         )
-
-
-def _select_site(manage_py: Path, entry: Entry, site: str | None) -> str:
-    try:
-        module = select_settings(manage_py, site)
-    except UsageError as error:
-        if site is None and entry.works_locally:
-            advice = "To act on this machine's own node instead, add --local."
-            raise UsageError(f"{error}\n{advice}") from None
-        raise
-    os.environ[SITE_OPTION_VARIABLE] = f"--site {shlex.quote(site)}" if site else ""
-    return module
 
 
 def _set_up(manage_py: Path, module: str | None) -> None:

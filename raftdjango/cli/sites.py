@@ -1,13 +1,18 @@
-"""Select the deployed site that a command acts on. If there is any doubt, ask for `--site`."""
+"""Select the project and the site that a command acts on. If there is any doubt, ask for `--site`.
+
+This module does not import Django, because a local command runs in a new interpreter afterward.
+"""
 
 from __future__ import annotations
 
 import os
 import re
+import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.init.modules import python_files
+from raftdjango.fileio.project_files import python_files
+from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.site_record import (
     FILE_NAME,
@@ -18,8 +23,11 @@ from raftdjango.ops.site_record import (
 )
 
 if TYPE_CHECKING:
+    from argparse import Namespace
     from collections.abc import Iterator
     from pathlib import Path
+
+    from raftdjango.cli.catalog import Entry
 
 PRODUCTION_CALL = re.compile(rb"^[ \t]*configure_production\(", re.MULTILINE)
 DEPLOY_SETTING = re.compile(
@@ -27,6 +35,69 @@ DEPLOY_SETTING = re.compile(
 )
 """Matches any spelling that can make a module deployable, at the price of some false matches."""
 STAR_IMPORT = re.compile(rb"^from ([\w.]+) import \*", re.MULTILINE)
+
+
+def find_manage_py(start: Path) -> Path:
+    """Return the nearest `manage.py`, without leaving the repository."""
+    visited = []
+    for directory in (start, *start.parents):
+        visited.append(directory)
+        path = directory / "manage.py"
+        # Another user could leave a script in a shared directory such as /tmp.
+        if path.is_file() and path.stat().st_uid in _trusted_owners(start, path):
+            return path
+        if (directory / ".git").exists():
+            return _find_below(visited)
+    return _find_below([start])
+
+
+def _trusted_owners(start: Path, path: Path) -> set[int]:
+    return {0, (path if path.parent == start else start).stat().st_uid}
+
+
+def _find_below(directories: list[Path]) -> Path:
+    """Return the `manage.py` of a project that keeps it in a subdirectory such as `src`.
+
+    The nearest directory is searched first, because a repository may contain several projects.
+    """
+    candidates: list[Path] = next(filter(None, map(_scripts_below, directories)), [])
+    if len(candidates) != 1:
+        raise UsageError(
+            f"There is no manage.py in {directories[0]}. Run this command in the directory that "
+            "contains your project's manage.py."
+        )
+    return candidates[0]
+
+
+def _scripts_below(directory: Path) -> list[Path]:
+    owner = directory.stat().st_uid
+    return [
+        path
+        for path in directory.glob("*/manage.py")
+        if path.is_file() and path.stat().st_uid == owner and not path.with_name(".git").exists()
+    ]
+
+
+def select_module(entry: Entry, target: Namespace, manage_py: Path) -> str | None:
+    """Return the settings module that a command needs, or None for the choice of `manage.py`."""
+    module: str | None = target.settings
+    if not entry.uses_ssh:
+        return module
+    if target.site and module:
+        raise UsageError("--site and --settings both select the site. Omit one of them.")
+    return _select_site(manage_py, entry, target.site or module)
+
+
+def _select_site(manage_py: Path, entry: Entry, site: str | None) -> str:
+    try:
+        module = select_settings(manage_py, site)
+    except UsageError as error:
+        if site is None and entry.works_locally:
+            advice = "To act on this machine's own node instead, add --local."
+            raise UsageError(f"{error}\n{advice}") from None
+        raise
+    os.environ[SITE_OPTION_VARIABLE] = f"--site {shlex.quote(site)}" if site else ""
+    return module
 
 
 def has_any_site(directory: Path) -> bool:

@@ -7,8 +7,6 @@ branches that another machine might take. All values come from loading the modul
 from __future__ import annotations
 
 import ast
-import os
-import re
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,6 +14,7 @@ from importlib.util import resolve_name
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raftdjango.fileio.project_files import python_files
 from raftdjango.init.errors import InitError
 
 if TYPE_CHECKING:
@@ -158,19 +157,6 @@ class SettingsModules:
             if isinstance(node, ast.ImportFrom) and node.names[0].name == "*":
                 with suppress(ImportError):
                     yield resolve_name("." * node.level + (node.module or ""), package)
-
-
-def python_files(root: Path) -> Iterator[Path]:
-    """Yield the modules below a directory, except for those of virtual environments."""
-    for parent, directories, files in os.walk(root):
-        directories[:] = [
-            name
-            for name in directories
-            if name.isidentifier()
-            and name != "node_modules"
-            and not os.path.lexists(Path(parent, name, "pyvenv.cfg"))
-        ]
-        yield from (Path(parent, name) for name in files if re.fullmatch(r"[\w-]+\.py", name))
 
 
 def parse_file(path: Path) -> ast.Module:

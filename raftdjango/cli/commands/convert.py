@@ -18,6 +18,7 @@ from django.core.management.base import handle_default_options
 from raftdjango.cli import project
 from raftdjango.cli.arguments import Argument
 from raftdjango.cli.command import Command
+from raftdjango.cli.sites import find_manage_py
 from raftdjango.init.manage_py import run_until_command
 from raftdjango.ops.conversion.convert import copy_to_sqlite, inspect_source
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -64,7 +65,7 @@ class Convert(Command):
 
 def _use_manage_py(options: Namespace) -> None:
     try:
-        manage_py = project.find_manage_py(Path.cwd())
+        manage_py = find_manage_py(Path.cwd())
     except UsageError:
         return  # `_load_project()` asks for --settings.
     options.file = options.file.absolute()

@@ -2,8 +2,7 @@
 
 import pytest
 
-from raftdjango.cli.project import find_manage_py
-from raftdjango.cli.sites import select_settings
+from raftdjango.cli.sites import find_manage_py, select_settings
 from raftdjango.ops.errors import UsageError
 from tests.raftdjango.init.small_project import SmallProject
 

@@ -12,8 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import transaction
 
-from raftdjango.migration_analysis.steps import only_changes_models
-
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -26,6 +24,9 @@ def atomic_migration(
     connection: BaseDatabaseWrapper, migration: Migration, *, fake: bool
 ) -> Iterator[None]:
     """Wrap the execution and recording of one migration in a transaction, where possible."""
+    # Django's system checks import the `migrate` command in every other command too.
+    from raftdjango.migration_analysis.steps import only_changes_models
+
     with ExitStack() as stack:
 
         def begin_transaction_after(run: Callable[..., Any]) -> Callable[..., Any]:

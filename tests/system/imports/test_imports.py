@@ -15,6 +15,7 @@ pytestmark = pytest.mark.cluster
 
 NEVER_NEEDED = {
     "aiohappyeyeballs",
+    "cryptography",
     "h11",
     "raftcore",
     "raftdjango.api",
@@ -84,7 +85,9 @@ def assert_lean(modules, unneeded):
 
 @pytest.mark.parametrize("process", ["manage check", "manage migrate", "web", "worker"])
 def test_application_process_does_not_import_the_raftnode(cluster, process):
-    assert_lean(modules_of(cluster, *process.split()), NEVER_NEEDED | NEEDED_ONLY_IN_TESTS)
+    modules = modules_of(cluster, *process.split())
+    assert_lean(modules, NEVER_NEEDED | NEEDED_ONLY_IN_TESTS)
+    assert process == "manage migrate" or "raftdjango.migration_analysis" not in modules
 
 
 @pytest.mark.parametrize("process", ["manage check --deploy", "manage migrate", "web"])
@@ -113,3 +116,12 @@ def test_test_run_does_not_import_the_raftnode(cluster):
 
 def test_first_transaction_imports_nothing_while_it_holds_the_write_lock(cluster):
     assert modules_of(cluster, "first_commit") == set()
+
+
+def test_local_command_does_not_import_django_before_it_replaces_the_interpreter(tmp_path):
+    (tmp_path / "manage.py").write_text("print('replaced')")
+    script = (
+        "import sys; sys.modules['django'] = None; from raftdjango.cli.main import main; main()"
+    )
+    command = [sys.executable, "-c", script, "status"]
+    assert subprocess.check_output(command, cwd=tmp_path, timeout=TIMEOUT_S) == b"replaced\n"

@@ -60,8 +60,8 @@ Optional lock requests for these databases do not wait.
 """
 _absent_aliases: set[str] = set()
 """The subset whose raftnode is not merely restarting. Here, not even `KEEP_LOCK` waits."""
-_aliases_without_proof: set[str] = set()
-"""Aliases of the databases whose last request for the write lock did not end with a proof."""
+_was_proof_by_alias: dict[str, bool] = {}
+"""Whether each database's last request for the write lock ended with a proof of current data."""
 _thread_id_by_row_requester: dict[bytes, int] = {}
 """The thread of each transaction that has requested row locks, keyed by token."""
 _thread_id_by_row_holder: dict[bytes, int] = {}
@@ -127,7 +127,7 @@ class WriteLock:
     @property
     def expects_proof(self) -> bool:
         """Whether the next grant will probably prove that the data is current as of now."""
-        return not self.token and self.alias not in _aliases_without_proof
+        return not self.token and _was_proof_by_alias.get(self.alias, True)
 
     def acquire(self, mode: Mode, *, optional: bool = False, for_proof: bool = False) -> bool:
         """Acquire the write lock, and wait until this machine has applied all earlier writes.
@@ -159,14 +159,11 @@ class WriteLock:
                 if state.granted:
                     observer.on_granted()
         except ClusterUnavailable:
-            _aliases_without_proof.add(self.alias)
+            _was_proof_by_alias[self.alias] = False
             if may_fail:
                 return False
             raise
-        if state.is_proof:
-            _aliases_without_proof.discard(self.alias)
-        else:
-            _aliases_without_proof.add(self.alias)
+        _was_proof_by_alias[self.alias] = state.is_proof
         if state.granted:
             self._waited_s = 0.0
             self._start_hold(request, state, phase, limits)

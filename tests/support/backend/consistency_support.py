@@ -86,7 +86,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
     monkeypatch.setattr(work, "_blocked_s_max", work.BLOCKED_S_MIN)
     monkeypatch.setattr(work, "_fastest_wait_s", math.inf)
     monkeypatch.setattr(outages, "_failed_at", {})
-    monkeypatch.setattr(write_lock, "_aliases_without_proof", set())
+    monkeypatch.setattr(write_lock, "_was_proof_by_alias", {})
     monkeypatch.setattr(consistent_reads, "_proof_by_path", {})
     monkeypatch.setattr(consistent_reads, "_sync_point_by_path", {})
     _forget_waits()

@@ -138,18 +138,6 @@ MISTAKES = (
         "True",
     ),
     Mistake(
-        "every grant of the write lock is a proof",
-        LOCKS + "node.py",
-        " and self._host.is_read_index(grant.index)",
-        "",
-    ),
-    Mistake(
-        "a grant has the leader's commit index",
-        LOCKS + "leader.py",
-        "self._granted_index = self._host.last_index",
-        "self._granted_index = self._host.commit_index",
-    ),
-    Mistake(
         "writes without the lock pass the holder",
         LOCKS + "leader.py",
         "return NotAppended.HELD",

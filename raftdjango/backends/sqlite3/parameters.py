@@ -70,7 +70,7 @@ def estimate_memory(params: Any) -> int:
 def copy_param_sets(param_sets: Iterable[Any]) -> Iterable[Any]:
     """Copy all parameters of an `executemany()` call into an iterable that can be reused."""
     buffer = None
-    batch = []
+    batch: list[Any] = []
     batch_bytes = 0
     for copies, size in _copy_in_groups(param_sets):
         batch += copies

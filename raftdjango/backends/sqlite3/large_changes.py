@@ -58,6 +58,11 @@ VALUES_PER_OPERATION = 64
 """Number of rows in an operation that lists new values. SQLite searches a CASE linearly."""
 LISTED_COLUMNS_MAX = 100
 """Maximum number of columns with listed values, which keeps an operation within SQLite's limits."""
+DELETED_PARENTS_MAX = 250_000
+"""Maximum number of rows that one statement may delete from a table that foreign keys refer to.
+
+Each applier keeps about 400 bytes for each such row until it has checked the foreign keys.
+"""
 MEMORY_CHECK_INTERVAL_S = 0.01
 _BATCH_SQL = ", ".join(["%s"] * 100)
 """Identifies a batch of a larger job. `delete()` removes its objects in lists of 100 keys."""
@@ -189,7 +194,7 @@ class LargeChanges:
         if spec is None or (hold and spec.name in hold.locked_tables):
             return None
         if keyword == "DELETE":
-            return None if self._has_delete_actions(spec) else (spec, ())
+            return (spec, ()) if self._delete_actions(spec) <= {"NO ACTION"} else None
         columns = tuple(spec.positions.get(quote(column), -1) for column in names)
         # A unique constraint violation can depend on the order of the rows.
         return (spec, columns) if spec.unique_columns.union([-1]).isdisjoint(columns) else None
@@ -204,12 +209,13 @@ class LargeChanges:
         # The project's own functions may have side effects.
         return self._local.connection.local_function_reason(statement.sql) is None
 
-    def _has_delete_actions(self, spec: TableSpec) -> bool:
+    def _delete_actions(self, spec: TableSpec) -> set[str]:
+        """Return the ON DELETE actions of the foreign keys that refer to a table."""
         cache = self._local.capture.derived_cache
         if ("ON DELETE", spec.name) not in cache:
             keys = foreign_keys(self._local.connection, parent=spec.name)
-            cache["ON DELETE", spec.name] = any(key.on_delete != "NO ACTION" for key in keys)
-        return bool(cache["ON DELETE", spec.name])
+            cache["ON DELETE", spec.name] = {key.on_delete for key in keys}
+        return set(cache["ON DELETE", spec.name])
 
     def _evaluated_part(self, spec: TableSpec, sql: str, params: object) -> ChangeWhere | None:
         if type(params) is tuple:
@@ -231,8 +237,10 @@ class LargeChanges:
             self._is_uncaptured = True
             with undoing_on_error(local):
                 self._execute_and_record(statement, plan)
+                self._check_deleted_parents(statement, plan.spec)
         except BaseException as error:
             local.capture.sync_after_rollback()
+            local.capture.invalidate_statement_cache()  # A signal may have prevented this.
             if not (isinstance(error, NotListable) and local.connection.in_transaction):
                 raise
             return False
@@ -260,6 +268,11 @@ class LargeChanges:
             # Captured rows can have text that is not valid UTF-8, and they repeat no keys.
             raise NotListable from error
         connection.unguarded(f"DELETE FROM temp.{table}")
+
+    def _check_deleted_parents(self, statement: UserStatement, spec: TableSpec) -> None:
+        is_huge = self._local.connection.last_write.changes > DELETED_PARENTS_MAX
+        if is_huge and statement.parsed.keyword == "DELETE" and self._delete_actions(spec):
+            raise NotListable
 
     def _run(self, statement: UserStatement) -> int:
         """Execute a statement without capture triggers, and return the number of changed rows."""

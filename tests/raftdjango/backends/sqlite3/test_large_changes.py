@@ -10,12 +10,13 @@ from dataclasses import replace
 from itertools import count
 
 import pytest
-from django.db import DatabaseError, connection, transaction
+from django.db import DatabaseError, IntegrityError, connection, transaction
 from django.db.models import Case, F, OuterRef, Subquery, TextField, Value, When
 from django.db.models.functions import Cast, Concat, Now
 
 from raftdjango.backends.sqlite3 import large_changes
 from raftdjango.backends.sqlite3.capture.packing import Packer
+from raftdjango.backends.sqlite3.transaction_state import TransactionState
 from raftdjango.exceptions import TransactionConflict, TransactionTooLarge
 from raftdjango.machine import memory
 from raftdjango.write_lock import leader
@@ -120,6 +121,21 @@ def test_batches_of_a_large_delete_are_sent_without_their_rows(sent):
 
 
 @committed
+@pytest.mark.parametrize(
+    "sql", ["DELETE FROM backend_account", "UPDATE backend_booking SET account_id = 0"]
+)
+def test_deferred_foreign_key_is_checked_at_the_commit(ada, sent, sql):
+    raw(f"INSERT INTO backend_account (name, balance) {NUMBERS} SELECT i, 0 FROM n")
+    with (
+        pytest.raises(IntegrityError, match=r"^FOREIGN KEY constraint failed$"),
+        transaction.atomic(),
+    ):
+        raw(sql)
+    assert set(kinds(sent[-1])) == {"ChangeWhere"}
+    assert OF_ADA.count() == ROWS
+
+
+@committed
 def test_large_statement_is_no_schema_change(ada):
     before = raw("SELECT schema_version FROM raftdjango_state")
     transaction.atomic(negate)()
@@ -161,10 +177,11 @@ def test_function_of_the_project_is_called_once_for_each_row(ada):
 
 
 @committed
-def test_write_between_the_snapshot_and_the_entry_causes_a_replay(ada):
+def test_write_between_the_snapshot_and_the_entry_causes_a_replay(ada, sent):
     with overtaken(lambda: BOOKINGS.filter(amount=1).update(amount=7)), transaction.atomic():
         negate()
     assert amounts() == [-7, *NEGATED[1:]]
+    assert kinds(sent[-1]) == ["ChangeWhere"]
 
 
 @committed
@@ -267,6 +284,14 @@ def test_statement_stops_when_the_memory_runs_out(ada, monkeypatch, sent, checks
     with suppress(TransactionTooLarge):
         transaction.atomic(negate)()
     assert list(map(kinds, sent)) == ([] if checks_passed else [["Update"] * ROWS])
+
+
+@committed
+def test_appliers_are_not_made_to_remember_too_many_deleted_parents(monkeypatch, sent):
+    monkeypatch.setattr(large_changes, "DELETED_PARENTS_MAX", ROWS - 1)
+    raw(f"INSERT INTO backend_account (name, balance) {NUMBERS} SELECT i, 0 FROM n")
+    transaction.atomic(raw)("DELETE FROM backend_account")
+    assert kinds(sent[-1]) == ["Delete"] * ROWS
 
 
 @committed
@@ -418,7 +443,9 @@ class Twins:
 
 @committed
 @sweep_seeds(40, quick=2)
-def test_random_transactions_have_the_results_of_stock_sqlite(seed):
+def test_random_transactions_have_the_results_of_stock_sqlite(seed, monkeypatch):
+    # A second attempt with captured rows would hide operations that are wrong.
+    monkeypatch.delattr(TransactionState, "require_capture")
     stock = sqlite3.connect(":memory:", isolation_level=None)
     with closing(stock), dropping_new_objects(), every_change_is_large(), entries() as found:
         stock.execute("PRAGMA foreign_keys = ON")

@@ -11,7 +11,7 @@ from amqp.exceptions import MessageNacked
 from celery import current_app, shared_task
 from celery.signals import task_unknown
 from django.core.management.sql import emit_post_migrate_signal
-from django.db import connection
+from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase
 from kombu.exceptions import OperationalError
 
@@ -59,6 +59,16 @@ class Listening:
 
 
 class TestInTestCase(Listening, TestCase):
+    def test_large_statements_send_a_change_for_each_row(self) -> None:
+        keys = [row.pk for row in Account.objects.bulk_create(Account(name=n) for n in range(1200))]
+        self.listen(Account)
+        with transaction.atomic():
+            Account.objects.filter(name__regex="").update(balance=1)
+        while deliver("default"):
+            pass
+        assert self.keys == keys
+        assert {change["action"] for change in self.got} == {"update"}
+
     def test_deliver_sends_the_changes(self) -> None:
         self.enterContext(patch.dict(connection.settings_dict["TEST"], VERIFY=False))
         self.listen(Tag)

@@ -35,7 +35,7 @@ from raftdjango.client.socket import SocketClient
 from raftdjango.conf import get_settings
 from raftdjango.consistency import last_write, linearizable
 from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.entries import WriteSet, decode_command
+from raftdjango.entries import ChangeWhere, WriteSet, decode_command
 from raftdjango.exceptions import NotReplicable
 from raftdjango.models import Outcome
 from raftdjango.wire.commit_token import CommitToken
@@ -119,6 +119,7 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> l
         override_settings(RAFTDJANGO=settings.RAFTDJANGO | overrides),
         _slow_to_yield() if round_.faults in {"none", "yields"} else nullcontext(),
         _instrumented(round_),
+        _threshold_for_large_changes(name),
         open(journal, "ab", buffering=0) as lines,  # noqa: PTH123
     ):
 
@@ -175,6 +176,15 @@ def _instrumented(round_: Round) -> Iterator[None]:
         yield
 
 
+def _threshold_for_large_changes(client_name: str) -> AbstractContextManager[None]:
+    """Let some clients send every UPDATE and DELETE that qualifies without its rows."""
+    if IS_EARLIER_RELEASE or int(client_name.partition(".")[0]) % 4:
+        return nullcontext()
+    from tests.support.backend.large_changes import every_change_is_large
+
+    return every_change_is_large()
+
+
 def _run(
     seed: str, round_: Round, local: sqlite3.Connection, note: Callable[[Record], Any]
 ) -> None:
@@ -201,6 +211,8 @@ def _run(
             record.keys = program.keys
             record.live_keys = program.live_keys
             record.proposal = proposal_id.hex(), decoded.expires_at_ms
+            if decoded.body.reads and ChangeWhere in map(type, decoded.body.operations):
+                record.faults.append("uncaptured change")
             note(record)
             faults.before_proposal()
 

@@ -22,6 +22,7 @@ YIELDS = ("yield_lock", "yield_lock_in_savepoint", "replay", "committed with res
 MUST_HAPPEN = (
     *YIELDS,
     "committed",
+    "uncaptured",
     "wrote nothing",
     "yield",
     "unlock",
@@ -80,7 +81,7 @@ def test_mixed_releases_behave_like_a_single_sqlite_file(tmp_path: Path, release
     """The leader runs the earlier release in round one, and the current release in round two."""
     with closing(Run(tmp_path, random.randrange(1_000_000), previous_release=release)) as run:
         run.start()
-        play(run, [("mixed", "yields"), ("KEEP_LOCK", "yields")], YIELDS)
+        play(run, [("mixed", "yields"), ("KEEP_LOCK", "yields")], (*YIELDS, "uncaptured"))
         run.elect("n3")
         check_keys_across_a_failover(run)
 

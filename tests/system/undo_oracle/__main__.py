@@ -36,7 +36,7 @@ def fails(oracle, name, case, *, reduces):
     if fault and reduces:
         case = oracle.reduce(case)
         steps = ",\n  ".join(map(json.dumps, case.steps))
-        tell(f"[[{steps}],\n {case.trials}, {json.dumps(case.rewinds)}]\n{oracle.check(case)}\n")
+        tell(f"[[{steps}],\n {json.dumps(case[1:])[1:]}\n{oracle.check(case)}\n")
     return bool(fault)
 
 

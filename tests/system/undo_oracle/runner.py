@@ -26,10 +26,12 @@ class Case(NamedTuple):
     """Each trial undoes its requests in this order, and then undoes those undos."""
     rewinds: bool
     """Whether the case ends by undoing all requests, newest first."""
+    is_large: bool = False
+    """Whether every UPDATE and DELETE counts as large, and so is replicated without its rows."""
 
     @classmethod
-    def parse(cls, steps, trials, rewinds):
-        return cls([Step(*step) for step in steps], trials, rewinds)
+    def parse(cls, steps, *fields):
+        return cls([Step(*step) for step in steps], *fields)
 
 
 class Fault(Exception):
@@ -74,7 +76,7 @@ class Stock:
                 del step.operations[number]
             if step.operations:
                 steps.append(step)
-        return Case(steps, _choose_trials(seed, steps), rewinds=True)
+        return Case(steps, _choose_trials(seed, steps), rewinds=True, is_large=seed % 4 == 0)
 
 
 def _choose_trials(seed, steps):
@@ -137,6 +139,7 @@ class Game:
         self._writes = []
         self._commits = {}
         """One commit of each request that has written anything."""
+        site.call("set_threshold", case.is_large)
         self._now = State.parse(site.call("reset", list(initial_operations())))
         for step, outcome in zip(case.steps, site.call("play", case.steps), strict=True):
             after = State.parse(outcome["rows"])

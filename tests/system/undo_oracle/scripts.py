@@ -2,7 +2,7 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from datetime import UTC, datetime, timedelta
 from queue import SimpleQueue
 from unittest import mock
@@ -19,6 +19,7 @@ from django.test import RequestFactory
 from django.urls import path
 
 from raftdjango.backends.sqlite3.replication import replication_of
+from tests.support.backend.large_changes import every_change_is_large
 from tests.system.undo_oracle.operations import FAILURES, Operations, execute
 
 STORAGES = {"upload": "default", "logo": "logos"}
@@ -27,11 +28,24 @@ START = datetime(2030, 1, 1, tzinfo=UTC)
 _inboxes = {}
 """The steps that each running request has yet to perform. None ends the request."""
 _outcomes = SimpleQueue()
+_threshold = ExitStack()
 
 
 def create_tables():
     for alias in connections:
         call_command("migrate", database=alias, run_syncdb=True, skip_checks=True, verbosity=0)
+
+
+def set_threshold(is_large):
+    """Choose whether every UPDATE and DELETE counts as large from now on."""
+    _threshold.close()
+    if is_large:
+        _threshold.enter_context(every_change_is_large())
+    # The threshold is part of the capture triggers, which a schema change replaces.
+    for alias in connections:
+        with transaction.atomic(alias), connections[alias].cursor() as cursor:
+            cursor.execute("CREATE VIEW threshold AS SELECT 1")
+            cursor.execute("DROP VIEW threshold")
 
 
 def _models():

@@ -22,6 +22,7 @@ from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import transaction_mode
 from tests.support.backend.block_support import give_way, given_way_at, lose_lock
 from tests.support.backend.helpers import elsewhere, far_key
+from tests.support.backend.large_changes import every_change_is_large
 from tests.support.backend.models import Account, Booking, Tag
 
 if TYPE_CHECKING:
@@ -332,7 +333,16 @@ def after(*others: Step) -> Step:
     return "others", (list(others), [])
 
 
-@settings(max_examples=100, suppress_health_check=[HealthCheck.too_slow])
+@pytest.fixture(params=[nullcontext, every_change_is_large])
+def _threshold(request):
+    connection.close()  # The threshold is part of the connection's capture triggers.
+    with request.param():
+        yield
+    connection.close()
+
+
+@pytest.mark.usefixtures("_threshold")
+@settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 @given(plans, st.sampled_from(["IMMEDIATE", "DEFERRED"]), st.booleans())
 @example(([("book", 1, 1), ("sum_up",), ("get", 1), after(("book", 1, 2))], []), *ORDINARY)
 @example(([("set_where", 0, 2, True), after(("set", 1, 0)), ("bump", 0)], []), *ORDINARY)

@@ -1,7 +1,7 @@
 """The class that the setting `TASKS` names.
 
-Django creates the backend as soon as a module defines a task, which can be before the models are
-loaded. The methods therefore import the other modules of this package only when they need them.
+Django creates the backend as soon as a module defines a task, which can be before the apps are
+loaded. The methods therefore import the modules that use models only when they need them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 
 from raftdjango.celery.broker import broker_alias
-from raftdjango.checks.messages import warning
 from raftdjango.manual import see_help
 
 if TYPE_CHECKING:
@@ -79,6 +78,8 @@ class TaskBackend(BaseTaskBackend):
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
         """Warn if Celery does not use the cluster as its broker (W087)."""
+        from raftdjango.checks.messages import warning
+
         problem = self._find_setup_problem()
         return [warning("W087", problem, SETUP_HINT)] if problem else []
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -16,7 +18,7 @@ from typing import Any
 import pytest
 
 from raftdjango.celery.broker.queues import DEATHS_MAX
-from tests.support.harness import STEADY, WorkerError
+from tests.support.harness import ROOT, STEADY, WorkerError
 from tests.support.waiting import wait_until
 from tests.system.celery.brokers import Itself
 from tests.system.celery.machines import Machines
@@ -73,6 +75,12 @@ def test_a_task_in_any_listed_queue_returns_its_result(site: Machines, queue: st
     assert result["value"] == values
     assert result["call"] == ["echo", [queue], values]
     assert len(site.runs(queue)) == result["attempts"] == 1
+
+
+def test_a_task_can_be_defined_before_the_apps_are_loaded(site: Machines) -> None:
+    # `celery -A` imports the project's module before it sets up Django.
+    code = "import json, django.tasks; django.tasks.task(json.dumps)"
+    subprocess.run([sys.executable, "-c", code], env=site.environment("n1"), cwd=ROOT, check=True)
 
 
 def test_async_code_can_enqueue_a_task(site: Machines) -> None:

@@ -64,7 +64,6 @@ SUBJECTS = {
             "services.channel_layer",
             "How fast is the channel layer, compared with Redis?",
         ),
-        Benchmark("uploads", "services.uploads", "How long does it take to save and read a file?"),
     ],
 }
 BENCHMARKS = {benchmark.name: benchmark for group in SUBJECTS.values() for benchmark in group}

@@ -1,1 +1,1 @@
-"""Benchmarks of the cache, the Celery broker, the channel layer and the file storage."""
+"""Benchmarks of the cache, the Celery broker and the channel layer."""

@@ -83,7 +83,7 @@ def file_size(size):
         return list(map(storage.size, names))
 
 
-@storage_case("`listdir()` of {size} files", 100)
+@storage_case("`listdir()` of {size} files", 50)
 def listdir(size):
     directory = stored_files(size, 0)[0].partition("/")[0]
     with timed():

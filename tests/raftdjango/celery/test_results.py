@@ -49,7 +49,7 @@ class TestWaiting(TransactionTestCase):
 
     def test_the_result_of_a_short_task_arrives_soon_after_its_end(self) -> None:
         self.duration_s = 0.04
-        assert self.result.get() == 7
+        assert self.result.get(timeout=1) == 7
         assert self.duration_s <= sum(self.pauses_s) <= 1.25 * self.duration_s
 
     def test_a_long_wait_polls_at_the_callers_interval_until_its_timeout(self) -> None:
@@ -61,7 +61,7 @@ class TestWaiting(TransactionTestCase):
 
     def test_a_slow_callback_runs_only_once_in_each_interval(self) -> None:
         self.duration_s = 0.5
-        assert self.result.get(on_interval=lambda: self.pauses_s.append(0.2)) == 7
+        assert self.result.get(timeout=1, on_interval=lambda: self.pauses_s.append(0.2)) == 7
         assert self.pauses_s == [0.2, 0.5]
 
     def test_a_timeout_of_zero_does_not_wait(self) -> None:

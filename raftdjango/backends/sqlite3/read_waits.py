@@ -7,7 +7,7 @@ moment.
 A grant of the write lock is a proof only if the raftnode says so, because a leader that has been
 replaced can still grant the lock. A transaction that needs both asks for the lock first if this
 process's previous grant was a proof. Otherwise, it gets the proof first, so that other writers need
-not wait for that round trip. A wrong guess only costs time.
+not wait for that round trip. After a wrong guess, it releases the lock and does the same.
 
 A wait that fails raises `ClusterUnavailable`. A machine cannot tell an outage of the whole cluster
 from being cut off while the others continue, so it must not read the data that it has.
@@ -151,7 +151,11 @@ class ReadWaiter:
         requested_at = time.monotonic()
         request_lock()
         hold = self._lock.hold
-        if hold is None or not hold.proven_index:
+        if hold is None:
+            return False
+        if not hold.proven_index:
+            # The proof may take an election or a whole outage, after which this lock is worthless.
+            self._lock.release_write_lock(is_voluntary=True)
             return False
         record_sync_point(self._django.path, requested_at, hold.proven_index)
         self._consistency.accept_index(hold.proven_index)

@@ -127,7 +127,7 @@ class WriteLock:
     @property
     def expects_proof(self) -> bool:
         """Whether the next grant will probably prove that the data is current as of now."""
-        return not self.token and _was_proof_by_alias.get(self.alias, True)
+        return not self.token and _was_proof_by_alias.get(self.alias, False)
 
     def acquire(self, mode: Mode, *, optional: bool = False, for_proof: bool = False) -> bool:
         """Acquire the write lock, and wait until this machine has applied all earlier writes.

@@ -11,6 +11,7 @@ import pytest
 from django.db import connection, transaction
 from django.db.models import F
 
+from raftdjango.backends.sqlite3 import write_lock
 from raftdjango.client import work, worker_waits
 from raftdjango.consistency import local
 from raftdjango.exceptions import ClusterUnavailable
@@ -71,6 +72,7 @@ def leader(node, monkeypatch):
     leader = Leader(node)
     for name in ("refresh", "propose", "lock"):
         monkeypatch.setitem(vars(node.client), name, getattr(leader, name))
+    write_lock._was_proof_by_alias[connection.alias] = True
     return leader
 
 
@@ -142,7 +144,12 @@ def test_the_proof_comes_first_for_as_long_as_grants_are_no_proofs(leader):
     requests = [leader.count(atomic(balance)) for _ in range(2)]
     leader.grants_proofs = True
     requests += [leader.count(atomic(balance)) for _ in range(2)]
-    assert requests == ["lock proof", "proof lock", "proof lock", "lock"]
+    assert requests == ["lock proof lock", "proof lock", "proof lock", "lock"]
+
+
+def test_the_first_transaction_of_a_process_gets_its_proof_first(leader):
+    write_lock._was_proof_by_alias.clear()
+    assert [leader.count(atomic(balance)) for _ in range(2)] == ["proof lock", "lock"]
 
 
 def test_a_write_that_changes_nothing_is_confirmed_unless_its_grant_was_a_proof(leader):
@@ -194,3 +201,20 @@ def test_a_transaction_waits_only_once_for_a_busy_lock(leader, monkeypatch, sett
     assert leader.count(atomic(balance)) == "lock proof"
     with pytest.raises(ClusterUnavailable, match="The database is locked"):
         atomic(change_nothing)()
+
+
+@pytest.mark.parametrize("mode", [None, "IMMEDIATE"])
+def test_a_transaction_does_not_rely_on_the_lock_of_a_replaced_leader(leader, mode):
+    leader.grants_proofs = False
+    with transaction_mode(mode) if mode else nullcontext(), transaction.atomic():
+        assert balance() == 7
+        assert leader.requests == ["lock", "proof", "lock"]
+
+
+def test_a_query_whose_proof_fails_does_not_keep_the_lock(leader, node):
+    leader.grants_proofs = False
+    node.down = True
+    with transaction.atomic():
+        with pytest.raises(ClusterUnavailable):
+            balance()
+        assert not connection.replication.has_write_lock

@@ -23,8 +23,11 @@ if TYPE_CHECKING:
 M_ARENA_MAX = -8
 """The number of this `mallopt()` parameter in glibc's `malloc.h`."""
 RELEASE_INTERVAL_S = 10.0
-LOADING_THRESHOLD = 200_000
-"""The number of new objects that start a garbage collection while the apps are loading."""
+LOADING_THRESHOLD = 199_999
+"""The number of new objects that start a garbage collection while the apps are loading.
+
+It is not a round number, so that it can be told from a threshold that an app has chosen.
+"""
 
 
 def use_one_arena() -> None:
@@ -66,9 +69,10 @@ class PostponedCollections:
             gc.set_threshold(LOADING_THRESHOLD)
 
     def end(self) -> None:
-        # An app may have chosen its own threshold meanwhile, or frozen its objects.
-        if self._usual_threshold and gc.get_threshold()[0] == LOADING_THRESHOLD:
-            gc.set_threshold(self._usual_threshold)
+        # An app may have replaced or multiplied the threshold meanwhile, or frozen its objects.
+        factor, remainder = divmod(gc.get_threshold()[0], LOADING_THRESHOLD)
+        if self._usual_threshold and not remainder:
+            gc.set_threshold(factor * self._usual_threshold)
             if not gc.get_freeze_count():
                 # This moves the new objects to the oldest generation without examining them.
                 gc.freeze()

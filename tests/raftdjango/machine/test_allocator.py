@@ -40,10 +40,15 @@ def usual_threshold():
     gc.set_threshold(*thresholds)
 
 
-def test_threshold_that_an_app_sets_while_it_loads_is_kept(usual_threshold):
+@pytest.mark.parametrize(
+    "choose",
+    [lambda _: 5000, lambda _: 200_000, lambda _: 0, lambda threshold: 10 * threshold],
+    ids=["low", "high", "never", "multiple"],
+)
+def test_threshold_that_an_app_sets_while_it_loads_is_kept(usual_threshold, choose):
     postponed = PostponedCollections()
     postponed.begin()
     assert gc.get_threshold()[0] > usual_threshold
-    gc.set_threshold(5000)
+    gc.set_threshold(choose(gc.get_threshold()[0]))
     postponed.end()
-    assert gc.get_threshold()[0] == 5000
+    assert gc.get_threshold()[0] == choose(usual_threshold)

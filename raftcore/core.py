@@ -190,7 +190,10 @@ class RaftCore:
     def announces_writes(self) -> bool:
         """Whether `persisted` may make this leader send a message even if nothing commits."""
         node, leader_state = self._node, self._node.leader_state
-        return leader_state is not None and any(
+        if leader_state is None:
+            return False
+        # A witness may be waiting for entries that are not yet on the leader's disk.
+        return bool(node.membership.witnesses) or any(
             early_commit.is_wanted(node, progress) for progress in leader_state.progress.values()
         )
 

@@ -31,6 +31,7 @@ def test_witness_needed_for_quorum_still_waits_for_leaders_disk():
     node.core._node.leader_state.agreed_next = node.core.last_index
     node.pump()
     assert sent_to(node, "w") == []
+    assert node.core.announces_writes
     node.write_and_pump()
     assert sent_to(node, "w") == [2]
 

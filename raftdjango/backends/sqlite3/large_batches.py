@@ -51,8 +51,6 @@ ROW_BYTES_MAX = 4_096
 """Longer rows are captured. That adds little to their time, and needs less memory."""
 CHUNK_EXECUTIONS = 2_000
 """Number of parameter sets in a chunk. Their keys become the parameters of one query."""
-WIDE_UPDATES_SHARE_MAX = 0.25
-"""The share of `TRANSACTION_BYTES_MAX` above which updates of several columns are captured."""
 _PLAIN_INSERT = re.compile(r"INSERT INTO \S+ (\( [^()]+ \) )?VALUES \( [^()]+ \)")
 """Matches the symbols of an INSERT of one row that calls no function."""
 _EXECUTION_ERRORS = (sqlite3.Error, LookupError, OverflowError, TypeError, UnicodeError)
@@ -86,7 +84,7 @@ class LargeBatches(LargeChanges):
         """Return the plan for an `executemany()`, or None if its rows must be captured."""
         local = self._local
         # An SQL function or a signal handler may have started this write during another one.
-        if local.is_migrating or local.guard.is_executing or self._is_uncaptured:
+        if local.is_migrating or self._packer.is_writing or self._is_uncaptured:
             return None
         if not statement.is_row_write or not _has_many_short_rows(statement.params):
             return None
@@ -115,7 +113,8 @@ class LargeBatches(LargeChanges):
         is_join = any(token.symbol == "FROM" for token in tokens[2:])
         if is_join or len(columns) > LISTED_COLUMNS_MAX or not _filters_by_key(spec.table, tokens):
             return None
-        return Plan(spec, ChangeWhere(spec.table, columns, "", ()), lists_keys=True)
+        plan = Plan(spec, ChangeWhere(spec.table, columns, "", ()), lists_keys=True)
+        return plan if self._can_list_keys(spec) else None
 
     def _execute_and_record(self, statement: UserStatement, plan: Plan) -> None:
         if not statement.many:
@@ -157,9 +156,6 @@ class LargeBatches(LargeChanges):
             deletes = list(self._list_rows(chunk, plan))
             self._run(chunk)
             return deletes
-        # Several columns take more space in lists than in captured rows.
-        if len(plan.listed_columns) > 1 and self._packer.used_share() > WIDE_UPDATES_SHARE_MAX:
-            raise NotListable
         self._run(chunk)
         return self._list_rows(chunk, plan)
 

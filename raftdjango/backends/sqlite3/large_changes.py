@@ -28,6 +28,7 @@ from django.db import OperationalError
 
 from raftdjango.backends.sqlite3.capture.guard import CHANGED_ROWS
 from raftdjango.backends.sqlite3.capture.packing import PackingFailed, check_memory
+from raftdjango.backends.sqlite3.last_write import called_functions
 from raftdjango.backends.sqlite3.local_transaction import Interrupted
 from raftdjango.backends.sqlite3.space_check import measuring
 from raftdjango.backends.sqlite3.writes import execute_write, undoing_on_error
@@ -36,12 +37,12 @@ from raftdjango.entries import ChangeWhere
 from raftdjango.exceptions import TransactionTooLarge
 from raftdjango.machine.transaction_memory import RESERVE_BYTES
 from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import foreign_keys
+from raftdjango.sql.schema import find_table_or_view, foreign_keys
 from raftdjango.sql.tokenizer import tokenize
 from raftdjango.sql.values import NotBindable, bound_row
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from raftdjango.backends.sqlite3.capture.packing import Packer
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
@@ -119,6 +120,7 @@ class LargeChanges:
         self._undecided = None  # Aborting an enclosing statement would also undo this write.
         self._growth_check_count = 0
         write = partial(execute_write, self._local, statement, self._planner)
+        must_capture |= self._packer.is_writing  # An SQL function has started this write.
         if not must_capture and statement.parsed.keyword in {"UPDATE", "DELETE"}:
             plan = self._plan_batch(statement) or self._capture_unless_large(statement)
             if plan is None or self._try_without_capture(statement, plan):
@@ -170,7 +172,7 @@ class LargeChanges:
         change = self._evaluated_part(spec, statement.sql, statement.params)
         if change is not None:
             return Plan(spec, change, lists_keys=False)
-        if len(spec.table.key) > 1:
+        if not self._can_list_keys(spec):
             return None
         # If the first WHERE belongs to a subquery, the text before it is not accepted.
         head = statement.sql.partition(" WHERE ")[0]
@@ -201,13 +203,21 @@ class LargeChanges:
 
     def _is_plain(self, statement: UserStatement) -> bool:
         """Return whether a statement can be undone and repeated without any trace."""
-        if statement.many or not statement.is_row_write:
+        if statement.many or not statement.is_row_write or called_functions(statement.sql):
             return False
         tokens = tokenize(statement.sql)
         if next(tokens).symbol != statement.parsed.keyword or next(tokens).symbol == "OR":
             return False  # The statement has a WITH clause or a conflict clause.
         # The project's own functions may have side effects.
         return self._local.connection.local_function_reason(statement.sql) is None
+
+    def _can_list_keys(self, spec: TableSpec) -> bool:
+        """Return whether a table has a single key column that is compared without a collation."""
+        if spec.rowid_key is not None:
+            return True
+        declaration = find_table_or_view(self._local.connection, spec.name)
+        assert declaration is not None
+        return len(spec.table.key) == 1 and not declaration.declares("COLLATE")
 
     def _delete_actions(self, spec: TableSpec) -> set[str]:
         """Return the ON DELETE actions of the foreign keys that refer to a table."""
@@ -257,17 +267,20 @@ class LargeChanges:
                 operation = ChangeWhere(
                     change.table, change.columns, change.sql, change.parameters, count
                 )
-                self._packer.append([operation], spec_number)
+                self._append([operation], spec_number)
             return
         table = self._create_listing_trigger(plan, statement.parsed.keyword)
         count = self._run(statement)
         connection.unguarded(f"DROP TRIGGER temp.{CHANGED_ROWS}")
-        try:
-            self._packer.append(self._listing_operations(plan, table, count), spec_number)
-        except (sqlite3.Error, TransactionTooLarge) as error:
-            # Captured rows can have text that is not valid UTF-8, and they repeat no keys.
-            raise NotListable from error
+        self._append(self._listing_operations(plan, table, count), spec_number)
         connection.unguarded(f"DELETE FROM temp.{table}")
+
+    def _append(self, operations: Iterable[ChangeWhere], spec_number: int) -> None:
+        try:
+            self._packer.append(operations, spec_number)
+        except (sqlite3.Error, TransactionTooLarge) as error:
+            # Captured rows can have text that is not valid UTF-8, and they may be smaller.
+            raise NotListable from error
 
     def _check_deleted_parents(self, statement: UserStatement, spec: TableSpec) -> None:
         is_huge = self._local.connection.last_write.changes > DELETED_PARENTS_MAX
@@ -343,7 +356,8 @@ def listing_operation(plan: Plan, keys: Row, *new_values: Row) -> ChangeWhere:
     # The range limits the work even if outdated statistics make SQLite ignore the list.
     condition = f"WHERE {key} BETWEEN ? AND ?"
     parameters += (keys[0], keys[-1])
-    if not _are_consecutive(keys):
+    # Only a rowid cannot have a fractional value between two consecutive integers.
+    if plan.spec.rowid_key is None or not _are_consecutive(keys):
         condition += f" AND {key} IN ({', '.join('?' * len(keys))})"
         parameters += keys
     return ChangeWhere(table, change.columns, f"{sql} {condition}".lstrip(), parameters, len(keys))

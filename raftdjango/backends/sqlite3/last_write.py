@@ -87,10 +87,7 @@ class LastWrite:
 
     def prepare_for(self, connection: Connection, sql: str) -> None:
         """If the statement reads the values, give them to SQLite or raise `NotReplicable`."""
-        text = sql.lower()
-        if "changes" not in text and "last_insert_rowid" not in text:
-            return
-        if functions := _called_functions(sql):
+        if functions := called_functions(sql):
             self._check_known(functions)
             connection.unguarded(CREATE_TABLE_SQL)
             connection.unguarded(_RESTORE_SQL, parameters=(self.rowid, 1))
@@ -112,8 +109,14 @@ class LastWrite:
                 )
 
 
+def called_functions(sql: str) -> frozenset[str]:
+    """Return the functions that a statement calls to learn about the last write."""
+    text = sql.lower()
+    return _find_calls(sql) if "changes" in text or "last_insert_rowid" in text else frozenset()
+
+
 @lru_cache(maxsize=256)
-def _called_functions(sql: str) -> frozenset[str]:
+def _find_calls(sql: str) -> frozenset[str]:
     tokens = list(tokenize(sql))
     # The empty parentheses distinguish a call from a table that has the same name.
     return _FUNCTIONS.intersection(

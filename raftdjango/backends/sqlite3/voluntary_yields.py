@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.backends.sqlite3 import conflicts
-from raftdjango.backends.sqlite3.capture.journal import changed_rows
+from raftdjango.backends.sqlite3 import conflicts, row_requests
+from raftdjango.backends.sqlite3.capture.journal import changed_rows, count_uncaptured_rows
 from raftdjango.backends.sqlite3.transaction_state import Phase, VoluntaryYield, exclusive
 from raftdjango.client import own_writes
 from raftdjango.entries import WaitPolicy
@@ -78,7 +78,8 @@ class VoluntaryYields:
         state = self.state
         for attempt in range(1, ATTEMPTS_MAX + 1):
             # After a forced yield, only a replay can tell which rows the transaction changes.
-            executor.prepare(needs_lock=True)
+            if not self._prepare_with_captured_rows():
+                return
             state.start_preparing()
             rows = self._rows_to_lock()
             # An earlier request may have timed out or expired, so request all the rows again.
@@ -99,6 +100,19 @@ class VoluntaryYields:
                 self._lock.record_requested_yield()
                 return
         executor.prepare(needs_lock=True)  # Blocking other writers is better than failing later.
+
+    def _prepare_with_captured_rows(self) -> bool:
+        """Make the journal list every changed row. Return False if there are too many to lock."""
+        executor = self._executor
+        executor.prepare(needs_lock=True)
+        count = count_uncaptured_rows(executor.local.capture)
+        if count > row_requests.ROWS_PER_TRANSACTION_MAX:
+            return False
+        if count:
+            self.state.require_capture()
+            executor.close_local()
+            executor.prepare(needs_lock=True)
+        return True
 
     def _rows_to_lock(self) -> list[LockedRow]:
         rows = set(self._lock.locked_rows)

@@ -22,6 +22,7 @@ from raftdjango.backends.sqlite3.capture.triggers import (
     STATEMENT,
 )
 from raftdjango.entries import (
+    ChangeWhere,
     Delete,
     Insert,
     LockedRow,
@@ -120,6 +121,17 @@ def changed_rows(capture: Capture, after: int = 0) -> list[LockedRow]:
         if isinstance(operation, Update | Delete)
     ]
     return packed_changes + _unpacked_changed_rows(journal)
+
+
+def count_uncaptured_rows(capture: Capture) -> int:
+    """Return the number of updated or deleted rows that are missing from `changed_rows()`."""
+    journal = capture.read()
+    parts = [rows.part for rows in journal.packed if ChangeWhere in rows.part.kinds]
+    return sum(
+        operation.expected_rows or 0
+        for operation in PackedOperations(parts, journal.positions)
+        if type(operation) is ChangeWhere
+    )
 
 
 def _unpacked_changed_rows(journal: Journal) -> list[LockedRow]:

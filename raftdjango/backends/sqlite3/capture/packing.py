@@ -20,6 +20,7 @@ from django.db import OperationalError
 from raftdjango.backends.sqlite3.capture.journal import operations
 from raftdjango.backends.sqlite3.capture.triggers import DELETED, INSERTED, UNCAPTURED, PackedRows
 from raftdjango.client import INTERRUPTED
+from raftdjango.entries import ChangeWhere
 from raftdjango.entries.packed import PackedOperations, pack
 from raftdjango.exceptions import TransactionTooLarge
 from raftdjango.machine import transaction_memory
@@ -38,6 +39,8 @@ UNPACKED_BYTES_MAX = 1024 * 1024
 
 A quarter of `TRANSACTION_BYTES_MAX` is used instead if that is smaller.
 """
+CAPTURED_ROW_BYTES = 22
+"""Approximate size of a captured update that changes no value."""
 
 
 class PackingFailed(Exception):
@@ -100,6 +103,11 @@ class Packer:
         # Use a weak reference so that SQLite's callback does not keep the connection alive.
         capture.on_growth = self.callback(partial(Packer.check_growth, weakref.proxy(self)))
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether a write is running, so that any further write is nested in it."""
+        return self._is_writing
+
     def callback(self, check: Callable[[], None]) -> Callable[[], bool]:
         """Return an SQLite callback that calls `check`. `run()` reports any exception."""
         checks = _checks(weakref.proxy(self), check)
@@ -139,7 +147,11 @@ class Packer:
             raise PackingFailed(failure)
 
     def append(self, changes: Iterable[Operation], spec_number: int, part_length: int = 1) -> None:
-        """Add operations on one table to the end of the journal. Call this between statements."""
+        """Add operations on one table to the end of the journal. Call this between statements.
+
+        Raise `TransactionTooLarge` if the rows should be captured instead. Captured updates omit
+        unchanged values, so operations that may be larger are limited to half of the entry.
+        """
         capture = self._capture
         client = self._client()
         self._pack(capture.read())
@@ -151,15 +163,12 @@ class Packer:
         while batch := list(islice(remaining, part_length)):
             part = pack(batch, capture.positions, client.format_version())
             size += len(part.data)
-            if size > client.transaction_bytes_max:
-                raise too_large(client.transaction_bytes_max)
+            bytes_max = client.transaction_bytes_max
+            if size > bytes_max or (size > bytes_max // 2 and _may_exceed_capture(batch[0], part)):
+                raise too_large(bytes_max)
             packed.append(PackedRows(part, journal.length + 1, size, origins))
         if len(packed) > len(journal.packed):
             capture.replace_rows(packed)
-
-    def used_share(self) -> float:
-        """Return the share of `TRANSACTION_BYTES_MAX` that the packed rows take."""
-        return self._capture.read().packed_bytes / self._client().transaction_bytes_max
 
     def operations(self, journal: Journal) -> Sequence[Operation]:
         """Return all operations in the journal, both packed and unpacked."""
@@ -250,6 +259,13 @@ class Packer:
             if spec_number in journal.specs
         ]
         return any(spec.has_actions or spec.update_of is not None for spec in specs)
+
+
+def _may_exceed_capture(operation: Operation, part: Part) -> bool:
+    """Return whether an operation, encoded as `part`, may be larger than its captured rows."""
+    if type(operation) is not ChangeWhere:
+        return False
+    return len(part.data) > CAPTURED_ROW_BYTES * (operation.expected_rows or 0)
 
 
 def _checks(packer: Packer, check: Callable[[], None]) -> Iterator[bool]:

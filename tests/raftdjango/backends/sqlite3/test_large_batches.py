@@ -71,11 +71,12 @@ def test_the_executions_before_an_error_remain(value, error):
 
 
 @committed
-def test_updates_of_several_columns_leave_room_in_the_entry(sent, monkeypatch):
-    monkeypatch.setattr(large_batches, "WIDE_UPDATES_SHARE_MAX", 0)
+def test_unchanged_values_leave_room_in_the_entry(sent, monkeypatch):
     account = create("ada")
     many(INSERT, [(account.pk, 0)] * ROWS)
+    Booking.objects.update(note="x" * 100)
+    monkeypatch.setattr(type(connection.replication.client), "transaction_bytes_max", 50_000)
     keys = Booking.objects.values_list("pk")
-    assert many("UPDATE backend_booking SET amount = 1, note = 'x' WHERE id = %s", keys) == ROWS
+    assert many("UPDATE backend_booking SET note = note WHERE id = %s", keys) == ROWS
     assert Counter(kinds(sent[-1])) == {"ChangeWhere": 2, "Update": ROWS - 128}
-    assert amounts() == [1] * ROWS
+    assert Booking.objects.filter(note="x" * 100).count() == ROWS

@@ -14,11 +14,12 @@ from django.db import DatabaseError, IntegrityError, connection, transaction
 from django.db.models import Case, F, OuterRef, Subquery, TextField, Value, When
 from django.db.models.functions import Cast, Concat, Now
 
-from raftdjango.backends.sqlite3 import large_changes
+from raftdjango.backends.sqlite3 import large_changes, row_requests
 from raftdjango.backends.sqlite3.capture.packing import Packer
 from raftdjango.backends.sqlite3.transaction_state import TransactionState
 from raftdjango.exceptions import TransactionConflict, TransactionTooLarge
 from raftdjango.machine import memory
+from raftdjango.transaction import yield_lock
 from raftdjango.write_lock import leader
 from tests.support.backend.blind_support import both_ways, committed
 from tests.support.backend.block_support import (
@@ -26,6 +27,7 @@ from tests.support.backend.block_support import (
     create,
     give_way,
     given_way_at,
+    has_lock,
     keeper,
     kept_open,
     overtaken,
@@ -173,6 +175,43 @@ def test_function_of_the_project_is_called_once_for_each_row(ada):
     assert amounts() == NEGATED
 
 
+@committed
+def test_function_of_the_project_can_execute_a_large_statement(ada):
+    def update():
+        connection.ensure_connection()
+        connection.connection.create_function("negate", 0, negate)
+        with transaction.atomic():
+            negate()
+            BOOKINGS.filter(amount=-1).update(note="x")
+            raw("UPDATE backend_account SET balance = negate() + negate()")
+
+    elsewhere(update)
+    assert amounts() == NEGATED
+
+
+@committed
+def test_statement_sees_the_row_count_of_the_previous_write(ada):
+    with transaction.atomic():
+        BOOKINGS.filter(amount__lte=3).update(note="x")
+        raw("UPDATE backend_booking SET amount = changes()")
+    assert amounts() == [3] * ROWS
+
+
+@committed
+@pytest.mark.parametrize(
+    ("key_type", "key"),
+    [("text COLLATE NOCASE", "iif(i % 2, 'a', 'B') || i"), ("decimal", "i - (i = 2) / 2.0")],
+)
+def test_unusual_keys_select_exactly_the_changed_rows(sent, key_type, key):
+    with dropping_new_objects():
+        raw(f"CREATE TABLE t (id {key_type} PRIMARY KEY, a)")
+        raw(f"INSERT INTO t {NUMBERS} SELECT {key}, 0 FROM n UNION ALL SELECT 2, 7")
+        sent.clear()
+        transaction.atomic(raw)("UPDATE t SET a = 1 WHERE a = 0")
+        assert len(sent) == 1
+        assert raw("SELECT sum(a) FROM t") == [(ROWS + 7,)]
+
+
 # -- other transactions -------------------------------------------------------------------------
 
 
@@ -203,6 +242,27 @@ def test_statement_that_is_interrupted_by_a_yield_takes_effect_once(ada, skip):
         with given_way_at("", skip=skip):
             OF_ADA.update(amount=0 - F("amount"))
     assert amounts() == NEGATED
+
+
+@committed
+def test_yield_lock_keeps_the_changed_rows_locked(ada):
+    with transaction.atomic():
+        negate()
+        yield_lock()
+        assert not has_lock()
+        free = BOOKINGS.select_for_update(skip_locked=True).filter(amount__lte=2)
+        assert elsewhere(transaction.atomic(lambda: list(free))) == []
+    assert amounts() == NEGATED
+
+
+@committed
+def test_yield_lock_does_nothing_after_too_many_rows(ada, monkeypatch, sent):
+    monkeypatch.setattr(row_requests, "ROWS_PER_TRANSACTION_MAX", ROWS - 1)
+    with transaction.atomic():
+        negate()
+        yield_lock()
+        assert has_lock()
+    assert kinds(*sent) == ["ChangeWhere"]
 
 
 def locking_a_booking():
@@ -302,6 +362,15 @@ def test_size_limit_counts_only_what_is_sent(ada, monkeypatch):
         BOOKINGS.update(note="y" * 50)
     with pytest.raises(TransactionTooLarge), transaction.atomic():
         BOOKINGS.update(note=Concat("note", "note"))
+
+
+@committed
+def test_unchanged_values_do_not_use_up_the_size_limit(ada, monkeypatch):
+    BOOKINGS.update(note="x" * 55)
+    monkeypatch.setattr(type(connection.replication.client), "transaction_bytes_max", 100_000)
+    with transaction.atomic():
+        BOOKINGS.update(note=Concat("note", Value("")))
+        BOOKINGS.update(note=Concat(Value(""), "note"))
 
 
 # -- random transactions ------------------------------------------------------------------------

@@ -82,9 +82,7 @@ class LargeBatches(LargeChanges):
 
     def _plan_many(self, statement: UserStatement) -> Plan | None:
         """Return the plan for an `executemany()`, or None if its rows must be captured."""
-        local = self._local
-        # An SQL function or a signal handler may have started this write during another one.
-        if local.is_migrating or self._packer.is_writing or self._is_uncaptured:
+        if self._local.is_migrating or self._is_nested:
             return None
         if not statement.is_row_write or not _has_many_short_rows(statement.params):
             return None
@@ -100,7 +98,7 @@ class LargeBatches(LargeChanges):
             return None
         spec = self._planner.blind_write_spec("INSERT", tokens[2].unquoted)
         # The rows are sent in the order of their rowids, which could put a child before its parent.
-        if spec is None or foreign_keys(self._local.connection, child=spec.name, parent=spec.name):
+        if spec is None or self._refers_to_itself(spec.name):
             return None
         return Plan(spec, ChangeWhere(spec.table, (), "", ()), lists_keys=False)
 
@@ -109,12 +107,18 @@ class LargeBatches(LargeChanges):
         if target is None:
             return None
         spec, columns = target
+        # The rows are deleted in the order of their keys, which could put a parent first.
+        if not columns and self._refers_to_itself(spec.name):
+            return None
         # In an UPDATE, the FROM clause could add another table with the same column.
         is_join = any(token.symbol == "FROM" for token in tokens[2:])
         if is_join or len(columns) > LISTED_COLUMNS_MAX or not _filters_by_key(spec.table, tokens):
             return None
         plan = Plan(spec, ChangeWhere(spec.table, columns, "", ()), lists_keys=True)
         return plan if self._can_list_keys(spec) else None
+
+    def _refers_to_itself(self, table: str) -> bool:
+        return bool(foreign_keys(self._local.connection, child=table, parent=table))
 
     def _execute_and_record(self, statement: UserStatement, plan: Plan) -> None:
         if not statement.many:

@@ -120,7 +120,7 @@ class LargeChanges:
         self._undecided = None  # Aborting an enclosing statement would also undo this write.
         self._growth_check_count = 0
         write = partial(execute_write, self._local, statement, self._planner)
-        must_capture |= self._packer.is_writing  # An SQL function has started this write.
+        must_capture |= self._is_nested
         if not must_capture and statement.parsed.keyword in {"UPDATE", "DELETE"}:
             plan = self._plan_batch(statement) or self._capture_unless_large(statement)
             if plan is None or self._try_without_capture(statement, plan):
@@ -128,6 +128,11 @@ class LargeChanges:
         self._packer.run(write)
 
     # -- Deciding ---------------------------------------------------------------------------------
+
+    @property
+    def _is_nested(self) -> bool:
+        """Whether an SQL function or a signal handler has started a write during a statement."""
+        return self._local.guard.is_executing or self._packer.is_writing or self._is_uncaptured
 
     def _plan_batch(self, statement: UserStatement) -> Plan | None:
         """Plan a statement that is too small to be noticed, but is one of many."""

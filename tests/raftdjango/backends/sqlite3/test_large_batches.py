@@ -17,6 +17,7 @@ from tests.support.backend.block_support import create, give_way
 from tests.support.backend.helpers import kinds, raw
 from tests.support.backend.models import Booking
 from tests.support.backend.yielding import slow_to_yield
+from tests.support.flushing import dropping_new_objects
 
 pytestmark = pytest.mark.extended
 
@@ -68,6 +69,15 @@ def test_the_executions_before_an_error_remain(value, error):
             many(INSERT, [(account.pk, amount) for amount in values])
         give_way()
     assert amounts() == list(range(300))
+
+
+@committed
+def test_children_are_deleted_before_their_parents(sent):
+    with dropping_new_objects():
+        raw("CREATE TABLE tree (id integer PRIMARY KEY, parent integer REFERENCES tree)")
+        many("INSERT INTO tree VALUES (%s, %s)", [(n + 1, n or None) for n in range(ROWS)])
+        many("DELETE FROM tree WHERE id = %s", [(n,) for n in range(ROWS, 0, -1)])
+    assert kinds(sent[-1]) == ["Delete"] * ROWS
 
 
 @committed

@@ -419,6 +419,7 @@ def loaddata(rows, directory):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("always_captured")
 @pytest.mark.parametrize("prepare", [cascade, saves, loaddata])
 def test_ten_times_the_rows_take_ten_times_the_work(monkeypatch, tmp_path, prepare):
     def work(rows):

@@ -45,7 +45,8 @@ def start(size: int) -> object:
 def check(size: int) -> object:
     add_readings(size)
     with timed():
-        return manage("check")
+        manage("check")  # The output differs, because the project imports its Celery app late.
+    return reading_totals()
 
 
 @case(COMMAND, "`migrate` with nothing to apply, with {size} rows", size=1000, baseline=SQLITE)

@@ -93,7 +93,7 @@ def test_a_write_raises_in_an_outage(either_cache, fault, error):
 
 
 def test_a_write_in_a_transaction_raises_if_its_statement_fails(either_cache, monkeypatch):
-    def fail():
+    def fail(request_lock):
         raise ClusterUnavailable("The write lock was not granted.")
 
     current = connections["default"].replication.transaction

@@ -61,10 +61,10 @@ class LockMonitor:
         acquire_rows = WriteLock.acquire_rows
         release = WriteLock.release_write_lock
 
-        def monitored_acquire(lock: WriteLock, mode: Any, *, optional: bool = False) -> bool:
+        def monitored_acquire(lock: WriteLock, mode: Any, **options: bool) -> bool:
             alias = lock.alias if hasattr(lock, "alias") else lock._alias  # As in release 0.9.
-            with self._waiting_for(alias, optional) as request:
-                if is_granted := acquire(lock, mode, optional=optional):
+            with self._waiting_for(alias, options.get("optional", False)) as request:
+                if is_granted := acquire(lock, mode, **options):
                     self._count_overtakes(request)
                 return is_granted
 

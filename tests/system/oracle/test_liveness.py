@@ -19,7 +19,7 @@ from tests.system.oracle.liveness import OVERTAKES_MAX, LockMonitor, run_in_thre
 
 @pytest.fixture
 def monitor():
-    def grant(lock, mode, *, optional):
+    def grant(lock, mode, **options):
         lock.meanwhile()
         return True
 

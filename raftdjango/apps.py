@@ -24,7 +24,6 @@ from raftdjango.conf import (
 )
 from raftdjango.fileio import temporary
 from raftdjango.fileio.open_files import raise_open_files_limit
-from raftdjango.machine.allocator import PostponedCollections, skip_final_collection
 from raftdjango.management.isolation import isolation
 from raftdjango.settings.aliases import FORMER_DATABASES, redirect
 
@@ -32,8 +31,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 DATABASE_CACHE = "django.core.cache.backends.db.DatabaseCache"
-
-_postponed_collections = PostponedCollections()
 
 
 class RaftDjangoConfig(AppConfig):
@@ -51,7 +48,6 @@ class RaftDjangoConfig(AppConfig):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         """Set up the read-only aliases, and guard the model imports of the preceding apps."""
         super().__init__(*args, **kwargs)
-        _postponed_collections.begin()
         _redirect_aliases()
         if isolation.begin():
             # At this point, the registry contains only the apps listed before raftdjango.
@@ -96,6 +92,8 @@ class RaftDjangoConfig(AppConfig):
             claim_periodic_tasks()
         _set_up_worker()
         if sys.argv[1:3] in (["check", "--deploy"], ["raftctl", "alerts"]):
+            from raftdjango.machine.allocator import skip_final_collection
+
             skip_final_collection()  # A deploy waits for these commands to exit.
         # If this version of Django is missing a name that it needs, a system check reports that.
         with suppress(ImportError, AttributeError):
@@ -104,7 +102,6 @@ class RaftDjangoConfig(AppConfig):
                 from raftdjango.cache.cachalot import postpone_invalidations
 
                 postpone_invalidations()
-        _postponed_collections.end()
 
 
 @functools.cache

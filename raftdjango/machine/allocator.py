@@ -1,11 +1,11 @@
-"""Tunes the garbage collector, and makes glibc return freed memory to the operating system.
+"""Makes glibc's allocator return freed memory to the operating system.
 
 By default, glibc gives threads separate heaps (*arenas*), up to eight per core. Once a large buffer
 has been freed, each arena keeps up to 64 MiB at its end, as well as all gaps between live blocks.
 Uploads and archive segments pass through many threads, so a raftnode would grow for hours until
 every arena had reached its own peak. A web server would do the same from one rush to the next.
 
-The functions that tune glibc do nothing with other C libraries.
+These functions do nothing with other C libraries.
 """
 
 from __future__ import annotations
@@ -23,11 +23,6 @@ if TYPE_CHECKING:
 M_ARENA_MAX = -8
 """The number of this `mallopt()` parameter in glibc's `malloc.h`."""
 RELEASE_INTERVAL_S = 10.0
-LOADING_THRESHOLD = 199_999
-"""The number of new objects that start a garbage collection while the apps are loading.
-
-It is not a round number, so that it can be told from a threshold that an app has chosen.
-"""
 
 
 def use_one_arena() -> None:
@@ -51,32 +46,6 @@ def freeze_heap() -> None:
     gc.collect()
     gc.freeze()
     release_free_memory()
-
-
-class PostponedCollections:
-    """Makes garbage collections rare from `begin()` until `end()`.
-
-    Imports create many objects and hardly any garbage, so the collector would examine the same
-    objects repeatedly. It stays enabled, because nothing calls `end()` if an import fails.
-    """
-
-    def __init__(self) -> None:
-        self._usual_threshold = 0
-
-    def begin(self) -> None:
-        if 0 < (threshold := gc.get_threshold()[0]) < LOADING_THRESHOLD:
-            self._usual_threshold = threshold
-            gc.set_threshold(LOADING_THRESHOLD)
-
-    def end(self) -> None:
-        # An app may have replaced or multiplied the threshold meanwhile, or frozen its objects.
-        factor, remainder = divmod(gc.get_threshold()[0], LOADING_THRESHOLD)
-        if self._usual_threshold and not remainder:
-            gc.set_threshold(factor * self._usual_threshold)
-            if not gc.get_freeze_count():
-                # This moves the new objects to the oldest generation without examining them.
-                gc.freeze()
-                gc.unfreeze()
 
 
 def skip_final_collection() -> None:

@@ -25,7 +25,6 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import F
 
-from raftdjango.backends.sqlite3 import large_changes
 from raftdjango.management import migration_lease
 from raftdjango.transaction import transaction_mode
 from tests.support.project.models import Item
@@ -128,7 +127,9 @@ def rejected_staged_import(alias: str, rows: int) -> None:
 
 def rejected_update(alias: str, rows: int) -> None:
     """Change existing rows one by one before the insert that is rejected."""
-    with mock.patch.object(large_changes, "JOURNAL_ROWS_MIN", math.inf), transaction.atomic(alias):
+    # Earlier releases import this module too, and they don't have `large_changes`.
+    threshold = "raftdjango.backends.sqlite3.large_changes.JOURNAL_ROWS_MIN"
+    with mock.patch(threshold, math.inf), transaction.atomic(alias):
         large_update(alias, rows)
         _import_products(alias, 1, last_supplier=MISSING_SUPPLIER)
 

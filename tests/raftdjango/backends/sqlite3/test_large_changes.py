@@ -103,6 +103,15 @@ def test_large_statement_is_sent_without_its_rows(_database, ada, sent, form):
 
 
 @committed
+def test_rows_between_the_listed_keys_are_not_changed(ada, sent):
+    """A wrong list would only cause a replay with captured rows, so check the entries too."""
+    with transaction.atomic():
+        assert OF_ADA.exclude(amount=7).update(amount=0) == ROWS - 1
+    assert [kinds(write_set) for write_set in sent] == [["ChangeWhere"] * 2]
+    assert [amount for amount in elsewhere(amounts) if amount] == [7]
+
+
+@committed
 def test_small_statements_are_captured_without_any_planning(ada, sent, monkeypatch):
     monkeypatch.delattr(large_changes.LargeChanges, "_plan")
     with transaction.atomic():

@@ -22,10 +22,10 @@ from raftdjango.conf import (
     get_settings,
     replicated_aliases,
 )
-from raftdjango.fileio import temporary
-from raftdjango.fileio.open_files import raise_open_files_limit
 from raftdjango.management.isolation import isolation
 from raftdjango.settings.aliases import FORMER_DATABASES, redirect
+from raftdjango.utils.files import temporary
+from raftdjango.utils.files.open_files import raise_open_files_limit
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -37,8 +37,9 @@ class RaftDjangoConfig(AppConfig):
     """App configuration that registers raftdjango's system checks and signal receivers.
 
     Loading the app does not start any threads or open any sockets, except in a deployed worker (see
-    `client/worker_pause.py`). In the raftnode and in operator commands, this class also guards the
-    loading of other apps so that a broken app cannot prevent the command from running.
+    `backends/node_client/worker_pause.py`). In the raftnode and in operator commands, this class
+    also guards the loading of other apps so that a broken app cannot prevent the command from
+    running.
     """
 
     name = "raftdjango"
@@ -66,10 +67,10 @@ class RaftDjangoConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the system checks and apply the Django patches that the project needs."""
-        import raftdjango.checks  # noqa: F401
-        from raftdjango.patches.database_tasks import patch_database_tasks
-        from raftdjango.patches.messages import mark_tasks_and_messages
-        from raftdjango.patches.table import patch_django
+        import raftdjango.integration.checks  # noqa: F401
+        from raftdjango.integration.patches.database_tasks import patch_database_tasks
+        from raftdjango.integration.patches.messages import mark_tasks_and_messages
+        from raftdjango.integration.patches.table import patch_django
         from raftdjango.testing.runs import start_if_testing
 
         raise_open_files_limit()
@@ -79,11 +80,11 @@ class RaftDjangoConfig(AppConfig):
         patch_database_tasks()
         mark_tasks_and_messages()
         if apps.is_installed("django.contrib.sessions"):
-            from raftdjango.patches.sessions import on_session_saved
+            from raftdjango.integration.patches.sessions import on_session_saved
 
             post_save.connect(on_session_saved, sender="sessions.Session")
         if apps.is_installed("django_extensions"):
-            from raftdjango.patches.reset_db import advise_on_reset_db
+            from raftdjango.integration.patches.reset_db import advise_on_reset_db
 
             advise_on_reset_db()
         if sys.modules.get("huey"):
@@ -92,7 +93,7 @@ class RaftDjangoConfig(AppConfig):
             claim_periodic_tasks()
         _set_up_worker()
         if sys.argv[1:3] in (["check", "--deploy"], ["raftctl", "alerts"]):
-            from raftdjango.machine.allocator import skip_final_collection
+            from raftdjango.utils.allocator import skip_final_collection
 
             skip_final_collection()  # A deploy waits for these commands to exit.
         # If this version of Django is missing a name that it needs, a system check reports that.
@@ -126,7 +127,7 @@ def _import_write_path() -> None:
     The cache must also connect its signal receivers before the first request starts, and make REST
     framework's throttles exact.
     """
-    from raftdjango.checks.backend_classes import entries, extends
+    from raftdjango.integration.checks.backend_classes import entries, extends
 
     import_module("raftdjango.backends.sqlite3.compiler")
     backends = [config.get("BACKEND") for config in entries("CACHES").values()]
@@ -149,7 +150,7 @@ def _set_up_worker() -> None:
         unit_status.connect_signals()
         report = unit_status.report
     if os.environ.get(PAUSE_SIGNAL_VARIABLE):
-        from raftdjango.client.worker_pause import pause_while_outdated
+        from raftdjango.backends.node_client.worker_pause import pause_while_outdated
 
         pause_while_outdated(report)
 

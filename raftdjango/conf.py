@@ -2,7 +2,7 @@
 
 `get_settings()` caches its result until the `setting_changed` signal is sent. It raises
 `ImproperlyConfigured` on the first error it finds and does not validate individual values. Full
-validation is done by `raftdjango.checks`.
+validation is done by `raftdjango.integration.checks`.
 """
 
 from __future__ import annotations
@@ -20,9 +20,13 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.dispatch import receiver
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio.permissions import SAME_USER_ADVICE, first_inaccessible, inaccessible_reason
-from raftdjango.messages import advice
+from raftdjango.formats.data_dir import layout
+from raftdjango.utils import advice
+from raftdjango.utils.files.permissions import (
+    SAME_USER_ADVICE,
+    first_inaccessible,
+    inaccessible_reason,
+)
 
 ENGINE = "raftdjango.backends.sqlite3"
 READ_ONLY_ENGINE = "raftdjango.backends.readonly_sqlite3"
@@ -124,7 +128,7 @@ class Settings:
     backups_keep: int = 14
     """Number of days for which the site keeps a backup. See `ops/autobackup/retention.py`."""
     clear_sessions: bool = False
-    """Whether application processes delete expired sessions. See `patches/sessions.py`."""
+    """Whether application processes delete expired sessions (`integration/patches/sessions.py`)."""
     alert_after_s: float = 180.0
     """How long the site must be unhealthy before `raftctl alerts` sends an email."""
     removed_tasks: list[str] = field(default_factory=list)

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import IntegrityError, OperationalError, connections
 
-from raftdjango.sql.row_names import model_label
-from raftdjango.wire.commit_token import CommitToken
+from raftdjango.formats.sql.row_names import model_label
+from raftdjango.formats.wire.commit_token import CommitToken
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -149,7 +149,7 @@ class CommitUncertain(ReplicationError):
 
 OUTAGE_ERRORS = (ClusterUnavailable, CommitUncertain)
 last_outage_error = SimpleNamespace(created_at=-math.inf)
-"""The monotonic time of this process's latest such error. See `patches/error_emails.py`."""
+"""The monotonic time of this process's latest such error, for the patch of error emails."""
 
 
 def resolve_token(token: str, timeout_s: float) -> bool | None:

@@ -30,15 +30,19 @@ from asgiref.sync import iscoroutinefunction
 from django.db import Error, OperationalError, connections, router, transaction
 from django.db.models import CharField, Exists, F, OuterRef
 
+from raftdjango.backends.node_client.consistency_scopes import unchecked
+from raftdjango.backends.node_client.own_writes import (
+    record_commit,
+    record_possible_side_effect,
+    unrecorded,
+)
+from raftdjango.backends.node_client.waits import waiting
+from raftdjango.backends.node_client.work import wait_again
 from raftdjango.backends.sqlite3 import fences
 from raftdjango.backends.sqlite3.apply_errors import RETRY_ADVICE
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.backends.sqlite3.write_lock import holding_lease
-from raftdjango.client.consistency_scopes import unchecked
-from raftdjango.client.own_writes import record_commit, record_possible_side_effect, unrecorded
-from raftdjango.client.waits import waiting
-from raftdjango.client.work import wait_again
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import (
     ClusterUnavailable,
@@ -47,10 +51,10 @@ from raftdjango.exceptions import (
     ReplicationError,
     is_caused_by_outage,
 )
-from raftdjango.messages.advice import command
 from raftdjango.models import LockPlace, NamedLock, State
 from raftdjango.transaction import atomic_retry
 from raftdjango.transaction.yielding import resume_after_waiting, yield_before_waiting
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

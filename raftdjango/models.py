@@ -16,8 +16,8 @@ from typing import Any, ClassVar, NoReturn
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from raftdjango.manual import help_command
-from raftdjango.system_tables.internal_models import InternalModel
+from raftdjango.formats.system_tables.internal_models import InternalModel
+from raftdjango.utils.manual import help_command
 
 __all__ = ["ReplicatedModel"]
 

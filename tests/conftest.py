@@ -30,7 +30,7 @@ pytest.register_assert_rewrite(
     "tests.raftcore.protocol.witnesses",
     "tests.raftcore.storage.snapshots",
     "tests.raftdjango.admin.cluster_page",
-    "tests.raftdjango.applier.assigned_keys",
+    "tests.raftdjango.node.applier.assigned_keys",
     "tests.raftdjango.cache.tables",
     "tests.raftdjango.celery.broker.fake_workers",
     "tests.raftdjango.node.guards.lost_writes",

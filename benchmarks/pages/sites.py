@@ -29,7 +29,7 @@ from benchmarks.pages.machines import Machine
 from benchmarks.pages.network import HOST, Network
 from raftdjango.conf import RELEASE_VARIABLE
 from tests.support.harness import ROOT, Cluster, free_ports
-from tests.support.harness.releases import unpack
+from tests.support.harness.releases import add_moved_packages, unpack
 from tests.support.waiting import wait_until
 
 HOSTS = {"n1": "127.0.0.11", "n2": "127.0.0.12", "n3": "127.0.0.13"}
@@ -65,7 +65,9 @@ def source_directory(checkout: str, scratch: Path) -> Path:
     root = Path(checkout).resolve()
     if (root / "raftdjango").is_dir():
         return root
-    return unpack(checkout, Path(tempfile.mkdtemp(dir=scratch)))
+    root = unpack(checkout, Path(tempfile.mkdtemp(dir=scratch)))
+    add_moved_packages(root)
+    return root
 
 
 def source_directories(compared: list[str], scratch: Path) -> dict[str, Path]:

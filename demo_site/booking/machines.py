@@ -20,15 +20,15 @@ from django.views.decorators.http import require_GET
 
 from demo_site.layout import current_layout
 from raftdjango.conf import get_settings, replicated_aliases
+from raftdjango.formats.wire.status import Health, MemberState
 from raftdjango.node.status.summary import join_names
 from raftdjango.ops.health.overview import get_overview, has_raftnode_exited
-from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
 
+    from raftdjango.formats.wire.status import MemberStatus
     from raftdjango.ops.health.overview import Overview
-    from raftdjango.wire.status import MemberStatus
 
 CACHE_TTL_S = 0.25
 UP = "up"

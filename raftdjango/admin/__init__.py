@@ -24,8 +24,8 @@ from django.urls import path
 
 from raftdjango.conf import replicated_aliases
 from raftdjango.consistency.cluster_page import URL_NAME
-from raftdjango.fileio.installation import RestartRequired, check_can_import
 from raftdjango.models import Cluster, History
+from raftdjango.utils.installation import RestartRequired, check_can_import
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -12,8 +12,8 @@ from raftdjango.cli.commands.members import Add, MemberChange, Promote, Remove, 
 from raftdjango.cli.commands.repairs import Reject, Resync, Verify
 from raftdjango.cli.operation import AdminResult
 from raftdjango.conf import backed_up_aliases, replicated_aliases
-from raftdjango.entries import MEMBERS_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
+from raftdjango.formats.entries import MEMBERS_FORMAT_VERSION
 from raftdjango.node.problems import Severity
 from raftdjango.node.status.summary import join_names
 from raftdjango.ops.dialog import Dialog

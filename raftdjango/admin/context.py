@@ -18,25 +18,25 @@ from raftdjango.admin.actions import site_actions
 from raftdjango.admin.activity import activity_context
 from raftdjango.admin.diagram import draw_diagram
 from raftdjango.conf import get_settings, replicated_aliases
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.messages.advice import CONTAINER, instruction, reader
-from raftdjango.messages.wording import format_duration
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.formats.wire.status import Health
 from raftdjango.ops.health.archive_status import describe_archive
 from raftdjango.ops.health.audit_trail import read_audit_trail
 from raftdjango.ops.health.checks import check_site
 from raftdjango.ops.health.overview import get_overview, run_concurrently
 from raftdjango.ops.health.replicas import describe_location, describe_replicas
 from raftdjango.ops.health.site_view import build_site_view
-from raftdjango.wire.status import Health
+from raftdjango.utils.advice import CONTAINER, instruction, reader
+from raftdjango.utils.wording import format_duration
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
     from raftdjango.admin.actions import Action
+    from raftdjango.formats.wire.status import EventStatus
     from raftdjango.node.problems import Problem
     from raftdjango.ops.health.overview import Overview
     from raftdjango.ops.health.site_view import Machine, SiteView
-    from raftdjango.wire.status import EventStatus
 
     Query = tuple[Callable[[str], Any], str]
 

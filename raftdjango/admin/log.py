@@ -18,7 +18,7 @@ from django.db import DatabaseError, connections
 from django.utils import timezone
 from django.utils.translation import gettext
 
-from raftdjango.client.consistency_scopes import unchecked
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.exceptions import ReplicationError
 from raftdjango.models import Cluster
 

@@ -12,10 +12,6 @@ from django.utils.translation import gettext_lazy as _
 
 from raftdjango.cli.operation import AdminResult, Button, Operation
 from raftdjango.conf import backed_up_aliases, database_path, extra_aliases
-from raftdjango.fileio.locations import DirectoryLocation
-from raftdjango.fileio.progress import no_progress
-from raftdjango.fileio.temporary import temporary_file
-from raftdjango.messages.advice import OWN_TOOLS, instruction, reader
 from raftdjango.ops.backups import manifest
 from raftdjango.ops.backups.backup import back_up, backup_order
 from raftdjango.ops.backups.paths import scratch_directory
@@ -23,6 +19,10 @@ from raftdjango.ops.backups.staleness import catch_up_for_backup
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.site_databases import omits_uploads
+from raftdjango.utils.advice import OWN_TOOLS, instruction, reader
+from raftdjango.utils.files.locations import DirectoryLocation
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.files.temporary import temporary_file
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

@@ -17,10 +17,10 @@ from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings
-from raftdjango.data_dir import layout
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.unix import IS_UNIX, lock_file
-from raftdjango.machine.wall_clock import wall_time
+from raftdjango.formats.data_dir import layout
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.unix import IS_UNIX, lock_file
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Callable

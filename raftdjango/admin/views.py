@@ -31,9 +31,9 @@ from raftdjango.admin.submissions import Outcome, run_once
 from raftdjango.cli.commands.repairs import Reject
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.consistency.cluster_page_access import unproven_aliases
-from raftdjango.messages.advice import HERE, command
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.health.overview import get_overview, run_concurrently
+from raftdjango.utils.advice import HERE, command
 
 if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin

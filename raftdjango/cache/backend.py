@@ -18,6 +18,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.db import DatabaseError
 from django.utils.functional import cached_property
 
+from raftdjango.backends.node_client.consistency_scopes import is_explicitly_local, unchecked
 from raftdjango.backends.sqlite3.fences import unfenced
 from raftdjango.cache import loading, refills, tables
 from raftdjango.cache.database import CacheDatabase
@@ -25,7 +26,6 @@ from raftdjango.cache.failures import VIEW_KEY_PREFIX, FailurePolicy, is_page_ke
 from raftdjango.cache.options import ENTRIES_MIN, ENTRY_BYTES_MAX, parse_location, parse_options
 from raftdjango.cache.redis_methods import RedisMethods
 from raftdjango.cache.sessions import SessionEngine, engine_of
-from raftdjango.client.consistency_scopes import is_explicitly_local, unchecked
 from raftdjango.exceptions import CommitUncertain
 
 if TYPE_CHECKING:

@@ -20,15 +20,15 @@ from typing import TYPE_CHECKING
 
 from raftdjango.cache import tables
 from raftdjango.cache.eviction import Eviction
-from raftdjango.entries import BlindDelete, BlindInsert, ChangeWhere
-from raftdjango.system_tables.cache import ADJUST_TOTALS_SQL, ENTRIES, POSITIONS, USAGE
+from raftdjango.formats.entries import BlindDelete, BlindInsert, ChangeWhere
+from raftdjango.formats.system_tables.cache import ADJUST_TOTALS_SQL, ENTRIES, POSITIONS, USAGE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from raftdjango.cache.marks import MarkChanges, Query
     from raftdjango.cache.options import Options
-    from raftdjango.entries import Operation, Row, Table
+    from raftdjango.formats.entries import Operation, Row, Table
 
 KEYS_MAX = 500
 """Maximum number of keys in a blind write. Each key is a parameter of one SQL statement."""

@@ -13,6 +13,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import OperationalError, connections, transaction
 
+from raftdjango.backends.node_client import LockedOut
+from raftdjango.backends.node_client.consistency_scopes import (
+    active_scope,
+    is_explicitly_local,
+    unchecked,
+)
+from raftdjango.backends.node_client.work import wait_again
 from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.cache import blind, known_outages, marks, refills, restores, tables
@@ -21,11 +28,8 @@ from raftdjango.cache.dropped_values import Reason, log_dropped_value
 from raftdjango.cache.event_loop import outside_event_loop
 from raftdjango.cache.failures import FailurePolicy
 from raftdjango.cache.sessions import session_key_prefix
-from raftdjango.client import LockedOut
-from raftdjango.client.consistency_scopes import active_scope, is_explicitly_local, unchecked
-from raftdjango.client.work import wait_again
-from raftdjango.entries import WriteSet
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
+from raftdjango.formats.entries import WriteSet
 from raftdjango.transaction import atomic_retry
 from raftdjango.transaction.positions import (
     current_positions,
@@ -39,7 +43,7 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.replication import Replication
     from raftdjango.cache.options import Options
-    from raftdjango.entries import Operation
+    from raftdjango.formats.entries import Operation
     from raftdjango.transaction.positions import Position
 
 T = TypeVar("T")

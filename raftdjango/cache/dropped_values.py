@@ -7,7 +7,7 @@ import math
 import time
 from enum import Enum
 
-from raftdjango.client import callers
+from raftdjango.backends.node_client import callers
 
 logger = logging.getLogger("raftdjango.cache")
 

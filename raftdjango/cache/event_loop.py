@@ -7,7 +7,7 @@ queryset raises `SynchronousOnlyOperation` as usual.
 
 The helper threads have their own connections and never need the loop. A helper may wait for the
 write lock of a transaction that is itself waiting for the loop. The backend's watchdog makes that
-transaction yield the lock (see `client/event_loops.py`).
+transaction yield the lock (see `backends/node_client/event_loops.py`).
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from asgiref.sync import AsyncToSync
 from django.db import connections
 
+from raftdjango.backends.node_client import work
+from raftdjango.backends.node_client.event_loops import blocking_event_loop, in_event_loop
 from raftdjango.backends.sqlite3.replication import test_runner_connections
-from raftdjango.client import work
-from raftdjango.client.event_loops import blocking_event_loop, in_event_loop
-from raftdjango.fileio.forks import PerProcess
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,8 +47,9 @@ _UNSET = object()
 def outside_event_loop(method: Method) -> Method:
     """Decorate a method that uses the database `self.alias`, so that async code can call it.
 
-    The call counts as one statement (see `client/work.py`). Otherwise, its commit or its change of
-    threads would look like a call to another service, and the caller would need new proofs.
+    The call counts as one statement (see `backends/node_client/work.py`). Otherwise, its commit or
+    its change of threads would look like a call to another service, and the caller would need new
+    proofs.
     """
 
     @functools.wraps(method)

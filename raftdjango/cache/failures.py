@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING
 
 from django.db import DatabaseError, connections, transaction
 
+from raftdjango.backends.node_client.own_writes import record_write, unrecorded
+from raftdjango.backends.node_client.starter import starter_for
+from raftdjango.backends.node_client.stream import ConnectionLost, Stream
 from raftdjango.backends.sqlite3.replication import component_overrides, replication_of
 from raftdjango.cache import known_outages
 from raftdjango.cache.event_loop import outside_event_loop
-from raftdjango.client.own_writes import record_write, unrecorded
-from raftdjango.client.starter import starter_for
-from raftdjango.client.stream import ConnectionLost, Stream
 from raftdjango.conf import get_settings, group_of
 from raftdjango.exceptions import (
     ClusterUnavailable,
@@ -27,7 +27,7 @@ from raftdjango.exceptions import (
     TransactionConflict,
     TransactionTooLarge,
 )
-from raftdjango.sql.integrity import may_be_corruption
+from raftdjango.formats.sql.integrity import may_be_corruption
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
+from raftdjango.backends.node_client import outages
+from raftdjango.backends.node_client.consistency_scopes import is_unchecked
+from raftdjango.backends.node_client.event_loops import is_blocking_event_loop
 from raftdjango.backends.sqlite3.read_waits import OUTAGE_TIMEOUT_S, has_current_reads
 from raftdjango.backends.sqlite3.replication import component_overrides, replication_of
 from raftdjango.cache.event_loop import start_on_helper_thread
-from raftdjango.client import outages
-from raftdjango.client.consistency_scopes import is_unchecked
-from raftdjango.client.event_loops import is_blocking_event_loop
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.fileio.forks import PerProcess
-from raftdjango.messages.advice import instruction
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -36,7 +36,7 @@ BRIEF_WAIT_S = 0.05
 """How long after the start of a probe a refill or an event loop waits for its result."""
 
 _write_failed_at: dict[str, float] = {}
-"""Separate from `client/outages.py`, because a machine that cannot write may need no proof."""
+"""Separate from the outages of reads, because a machine that cannot write may need no proof."""
 _probes: PerProcess[dict[str, tuple[Future[None], float]]] = PerProcess(dict)
 """The latest probe of each database, and when it started."""
 

@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Self
 from django.db import Error
 from django.db.transaction import TransactionManagementError
 
+from raftdjango.backends.node_client.waits import waiting
 from raftdjango.backends.sqlite3.fences import unfenced
 from raftdjango.cache import tables
 from raftdjango.cache.event_loop import call_on_transaction_thread
 from raftdjango.cache.failures import FailurePolicy
-from raftdjango.client.waits import waiting
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.transaction.yielding import resume_after_waiting, yield_before_waiting
 

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, cast
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.utils.module_loading import import_string
 
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.backends.sqlite3.fences import unfenced
 from raftdjango.cache import patterns, tables
 from raftdjango.cache.locks import CacheLock
-from raftdjango.client.consistency_scopes import unchecked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

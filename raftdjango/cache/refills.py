@@ -28,12 +28,12 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.core.signals import request_finished, request_started
 from django.db import connections
 
+from raftdjango.backends.node_client.work import wait_again
 from raftdjango.backends.sqlite3.read_waits import has_current_reads
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.cache import tables
 from raftdjango.cache.dropped_values import Reason, log_dropped_value
 from raftdjango.cache.event_loop import call_on_helper_thread, is_helper_thread
-from raftdjango.client.work import wait_again
 from raftdjango.conf import replicated_aliases
 from raftdjango.transaction.positions import Position, Receiver, open_transaction
 

@@ -23,7 +23,7 @@ from raftdjango.backends.sqlite3.tracing import executemany_untraced
 from raftdjango.cache import loading, marks
 from raftdjango.cache.eviction import Eviction
 from raftdjango.cache.options import Options
-from raftdjango.system_tables.cache import CLEAR_SQL, SCHEMA
+from raftdjango.formats.system_tables.cache import CLEAR_SQL, SCHEMA
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence

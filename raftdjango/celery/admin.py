@@ -22,9 +22,9 @@ from django.utils.translation import ngettext
 
 from raftdjango.celery.broker import broker_alias, cancelling, queues
 from raftdjango.celery.models import Message, QueuedTask
-from raftdjango.messages.wording import format_duration
 from raftdjango.models import LockPlace
 from raftdjango.ops.health.queues import Queue, count_tasks, queued_tasks, sum_counts
+from raftdjango.utils.wording import format_duration
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet

@@ -21,9 +21,9 @@ from celery import Task
 
 from raftdjango.conf import is_shard
 from raftdjango.events.sources import ChangeSource
+from raftdjango.formats.system_tables.events import Position
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import all_shards, is_sharded
-from raftdjango.system_tables.events import Position
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection

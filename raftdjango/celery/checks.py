@@ -11,10 +11,10 @@ from django.core.checks import CheckMessage, Tags, register
 
 from raftdjango.celery import patches
 from raftdjango.celery.broker import broker_alias, describe_invalid_alias, foreign_options
-from raftdjango.checks.messages import error, warning
-from raftdjango.checks.registration import register_by_level
 from raftdjango.conf import RESERVED_FOR, describe_cache_only, replicated_aliases
-from raftdjango.manual import help_command
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.checks.registration import register_by_level
+from raftdjango.utils.manual import help_command
 
 IGNORED_HINT = (
     "Remove these options. If you rely on any of them, see "

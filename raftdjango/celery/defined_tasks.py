@@ -26,7 +26,7 @@ from django.db.models import Q
 from django.utils import timezone
 from django_celery_beat.models import PeriodicTask, PeriodicTasks
 
-from raftdjango.system_tables.former_tasks import FORMER_BACKUP_TASK, FORMER_NIGHTLY_TASKS
+from raftdjango.formats.system_tables.former_tasks import FORMER_BACKUP_TASK, FORMER_NIGHTLY_TASKS
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, ParamSpec
 
 from django.db import connections
 
-from raftdjango.client.event_loops import blocking_event_loop
+from raftdjango.backends.node_client.event_loops import blocking_event_loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable

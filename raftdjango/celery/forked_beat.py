@@ -27,7 +27,7 @@ from kombu.utils.compat import detect_environment
 
 from raftdjango.hosting.container.beat import BEAT, request_service
 from raftdjango.hosting.container.supervisor import describe_exit, log
-from raftdjango.machine.allocator import freeze_heap
+from raftdjango.utils.allocator import freeze_heap
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -7,8 +7,8 @@ from typing import ClassVar
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
+from raftdjango.formats.system_tables.internal_models import InternalModel
 from raftdjango.models import ReplicatedModel
-from raftdjango.system_tables.internal_models import InternalModel
 
 __all__ = ["QueuedTask"]
 

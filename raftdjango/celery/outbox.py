@@ -38,9 +38,9 @@ from raftdjango.celery.on_commit import after_commits, open_transactions
 from raftdjango.conf import is_shard
 from raftdjango.events.sources import local_database
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.formats.sql.schema import has_table
 from raftdjango.shards import current
 from raftdjango.shards.databases import all_shards
-from raftdjango.sql.schema import has_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
-from raftdjango.client.consistency_scopes import unchecked
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager

@@ -1,9 +1,9 @@
 """The table of all Celery patches and Celery internals that raftdjango relies on.
 
-This is the Celery counterpart of `raftdjango/patches/table.py`. Names use the same notation, except
-that they include the top-level package. `checks.py` reports missing names, docs/ref/django.md
-documents the patches, and tests/raftdjango/celery/test_patches.py verifies that this table and the
-documentation match the code.
+This is the Celery counterpart of `raftdjango/integration/patches/table.py`. Names use the same
+notation, except that they include the top-level package. `checks.py` reports missing names,
+docs/ref/django.md documents the patches, and tests/raftdjango/celery/test_patches.py verifies that
+this table and the documentation match the code.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from django.core.exceptions import ImproperlyConfigured
 from raftdjango.celery import on_commit, reuse
 from raftdjango.celery.blocked_results import reject_blocked_joins, reject_blocked_waits
 from raftdjango.celery.broker import SCHEME, broker_alias, sending
-from raftdjango.patches.table import Feature
+from raftdjango.integration.patches.table import Feature
 from raftdjango.shards.databases import all_shards
 
 NEWEST_TESTED = (5, 7)

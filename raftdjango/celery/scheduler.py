@@ -34,6 +34,7 @@ from django.utils.functional import cached_property
 from django_celery_beat.models import PeriodicTask
 from django_celery_beat.schedulers import DatabaseScheduler
 
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.celery import scheduler_lock, unit_status
 from raftdjango.celery.changes import declared_listeners
@@ -45,7 +46,6 @@ from raftdjango.celery.pauses import PauseTracker
 from raftdjango.celery.sender import Sender, set_transport_defaults
 from raftdjango.celery.standby import Standby
 from raftdjango.celery.subscribing import SubscriptionMaintainer
-from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.conf import replicated_aliases
 from raftdjango.events.sources import local_database
 from raftdjango.exceptions import LockLost

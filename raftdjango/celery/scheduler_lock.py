@@ -15,7 +15,7 @@ from typing import NamedTuple
 from django.db.models import F, Value
 from django.db.models.functions import Concat
 
-from raftdjango.client.own_writes import unrecorded
+from raftdjango.backends.node_client.own_writes import unrecorded
 from raftdjango.events.sources import local_database
 from raftdjango.locks import HeldLock
 from raftdjango.models import LockPlace, NamedLock

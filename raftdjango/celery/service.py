@@ -20,9 +20,9 @@ from django.conf import ENVIRONMENT_VARIABLE
 
 from raftdjango.celery.forked_beat import forking_beat
 from raftdjango.hosting.container.beat import is_delegated
-from raftdjango.machine.allocator import freeze_heap
-from raftdjango.machine.sizing import local_size
 from raftdjango.settings.deploy import DEFAULTS, deploy_settings
+from raftdjango.utils.allocator import freeze_heap
+from raftdjango.utils.sizing import local_size
 
 
 def main() -> None:

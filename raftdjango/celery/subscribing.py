@@ -23,10 +23,15 @@ from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import build_message
 from raftdjango.celery.shards import HEADER as SHARD_HEADER
 from raftdjango.conf import get_settings, replicated_aliases
-from raftdjango.entries import EVENTS_FORMAT_VERSION
 from raftdjango.events.sources import local_database
+from raftdjango.formats.entries import EVENTS_FORMAT_VERSION
+from raftdjango.formats.system_tables.events import (
+    LEASE_MS,
+    WATCHERS,
+    last_changed,
+    read_subscriptions,
+)
 from raftdjango.shards.current import using_shard
-from raftdjango.system_tables.events import LEASE_MS, WATCHERS, last_changed, read_subscriptions
 
 if TYPE_CHECKING:
     from collections.abc import Callable

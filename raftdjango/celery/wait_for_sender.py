@@ -14,9 +14,9 @@ from celery.signals import before_task_publish, task_prerun
 
 from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.conf import get_settings, replicated_aliases
-from raftdjango.messages.advice import instruction
 from raftdjango.shards.current import current_shard_or_none
 from raftdjango.transaction.positions import Position, Receiver, current_positions, used_databases
+from raftdjango.utils.advice import instruction
 
 logger = logging.getLogger("raftdjango.celery")
 

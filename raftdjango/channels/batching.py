@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from django.db import connections
 
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.backends.sqlite3.tracing import untraced
-from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.events.broadcasts import BATCH_SIZE
 
 if TYPE_CHECKING:

@@ -28,9 +28,9 @@ from raftdjango.channels.inboxes import Envelope, Inboxes
 from raftdjango.channels.table import TABLE, Kind, MessageTable, Operation
 from raftdjango.events.broadcasts import Reader
 from raftdjango.events.wakeups import on_table_change
-from raftdjango.messages.advice import instruction
 from raftdjango.models import ChannelMessage
 from raftdjango.transaction.positions import Receiver, decode_positions
+from raftdjango.utils.advice import instruction
 
 if TYPE_CHECKING:
     from collections.abc import Callable

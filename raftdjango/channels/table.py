@@ -26,10 +26,10 @@ from raftdjango.conf import how_to_add_database, replicated_aliases
 from raftdjango.events import broadcasts
 from raftdjango.events.sources import local_database
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.messages.advice import command
+from raftdjango.formats.system_tables.schema import read_state
 from raftdjango.models import ChannelMessage
-from raftdjango.system_tables.schema import read_state
 from raftdjango.transaction.positions import current_positions, encode_positions
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

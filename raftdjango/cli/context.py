@@ -12,14 +12,14 @@ from django.conf import settings
 from django.core.management.base import CommandError
 
 from raftdjango.cli.catalog import Runs
-from raftdjango.fileio.output import flush_each_line
-from raftdjango.fileio.unix import IS_UNIX
+from raftdjango.cli.site_errors import site_errors
+from raftdjango.cli.terminal import Terminal
 from raftdjango.hosting.deploy.config import read_config
 from raftdjango.hosting.deploy.console import Console
 from raftdjango.management.operator_command import OperatorCommand
-from raftdjango.management.site_errors import site_errors
-from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.utils.files.output import flush_each_line
+from raftdjango.utils.files.unix import IS_UNIX
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from raftdjango.cli.command import Command
     from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.raftsite.relay import EventHandlers, Result
-    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.hosting.over_ssh.relay import EventHandlers, Result
+    from raftdjango.hosting.over_ssh.session import Session
 
 
 class Context:
@@ -48,7 +48,7 @@ class Context:
     def session(self) -> Session:
         """The site's machines, each of which is contacted when it is first needed."""
         _check_computer()
-        from raftdjango.hosting.raftsite.session import Session  # Windows cannot import this.
+        from raftdjango.hosting.over_ssh.session import Session  # Windows cannot import this.
 
         return Session(
             read_config(),
@@ -64,7 +64,7 @@ class Context:
 
     def repair_machine(self, words: Sequence[str] | None = None) -> None:
         """Run the command line on the selected machine, while its services are stopped."""
-        from raftdjango.hosting.raftsite.repairing import Repair
+        from raftdjango.hosting.over_ssh.repairing import Repair
 
         name = self._command.name
         if len(self.session.nodes) > 1:
@@ -91,7 +91,7 @@ class Context:
         events: EventHandlers | None = None,
     ) -> Result:
         """Run this command on a machine, with the words as typed unless `words` replaces them."""
-        from raftdjango.hosting.raftsite.relay import run_raftctl
+        from raftdjango.hosting.over_ssh.relay import run_raftctl
 
         self.check_release(machine)
         arguments = [self._command.name, *(self._options.words if words is None else words)]

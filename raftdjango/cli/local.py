@@ -11,8 +11,8 @@ from raftdjango.cli.catalog import Runs
 from raftdjango.cli.command import Origin
 from raftdjango.cli.sites import has_any_site
 from raftdjango.hosting.container import user
-from raftdjango.messages import advice
 from raftdjango.ops.errors import UsageError
+from raftdjango.utils import advice
 
 if TYPE_CHECKING:
     from argparse import Namespace

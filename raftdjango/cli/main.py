@@ -10,7 +10,6 @@ from raftdjango import __version__
 from raftdjango.cli.catalog import COMMANDS, Runs, explain_unknown, format_overview
 from raftdjango.cli.command import Origin
 from raftdjango.cli.parser import Parser, split_target
-from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.ops.errors import (
     EXIT_FAILED,
     EXIT_INTERRUPTED,
@@ -18,6 +17,7 @@ from raftdjango.ops.errors import (
     OperationAborted,
     UsageError,
 )
+from raftdjango.utils.files.unix import IS_UNIX
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -131,7 +131,7 @@ def _run_unlisted(name: str) -> None:
     from raftdjango.conf import OPERATOR_COMMANDS
 
     if name == "raftsite":
-        from raftdjango.management.removed import describe_replaced
+        from raftdjango.cli.removed import describe_replaced
 
         raise UsageError(describe_replaced("raftdjango raftsite COMMAND", "raftdjango COMMAND"))
     if name.startswith("-"):

@@ -10,15 +10,15 @@ import shlex
 from argparse import SUPPRESS, ArgumentParser, ArgumentTypeError, Namespace
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar
 
-from raftdjango.archive import ArchiveError
 from raftdjango.cli.arguments import JSON, Argument
 from raftdjango.cli.command import Command
 from raftdjango.conf import ENGINE, backed_up_aliases, get_settings, main_alias, replicated_aliases
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.messages.advice import FOR_ONE_MACHINE, HERE, command, instruction
+from raftdjango.formats.archive import ArchiveError
+from raftdjango.formats.data_dir.replica_marker import is_replica
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.site_databases import omits_uploads
+from raftdjango.utils.advice import FOR_ONE_MACHINE, HERE, command, instruction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -15,8 +15,8 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandParser, handle_default_options
 
+from raftdjango.integration.patches.commands import command_class
 from raftdjango.management.isolation import isolation
-from raftdjango.patches.commands import command_class
 
 
 def run_operator_command() -> None:

@@ -14,8 +14,8 @@ from argparse import REMAINDER, SUPPRESS, ArgumentParser
 from typing import TYPE_CHECKING, NoReturn
 
 from raftdjango.cli.catalog import Runs
-from raftdjango.messages.upgrades import REMOVAL_ADVICE
 from raftdjango.ops.errors import UsageError
+from raftdjango.utils.upgrades import REMOVAL_ADVICE
 
 if TYPE_CHECKING:
     from argparse import Namespace

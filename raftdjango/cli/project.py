@@ -16,9 +16,9 @@ from django.conf import ENVIRONMENT_VARIABLE, settings
 from raftdjango.cli.sites import find_manage_py
 from raftdjango.init.manage_py import run_until_command
 from raftdjango.management.isolation import isolation
-from raftdjango.messages.upgrades import UPGRADE_STEPS
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.settings import missing_variables
+from raftdjango.utils.upgrades import UPGRADE_STEPS
 
 if TYPE_CHECKING:
     from argparse import Namespace

@@ -1,4 +1,4 @@
-"""The dialog of a `raftctl` whose operator is at another computer. See `wire/relay.py`."""
+"""The dialog of a `raftctl` whose operator is at another computer. See `formats/wire/relay.py`."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import threading
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.management.terminal import Terminal
+from raftdjango.cli.terminal import Terminal
+from raftdjango.formats.wire.relay import MESSAGE_PREFIX, QUESTION_PREFIX
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.wire.relay import MESSAGE_PREFIX, QUESTION_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 _send_lock = threading.Lock()
 

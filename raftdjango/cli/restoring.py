@@ -121,7 +121,7 @@ def restore_from_computer(
     request: RestoreRequest, deploy: DeployRequest, options: Namespace, context: Context
 ) -> None:
     """Carry out a request on a deployed site, and report the result for `--json`."""
-    from raftdjango.hosting.raftsite.restoring import restore_site
+    from raftdjango.hosting.over_ssh.restoring import restore_site
 
     result = restore_site(
         context.session, request, deploy, context.terminal, new_secret_key=options.new_secret_key
@@ -135,7 +135,7 @@ def restore_here(request: RestoreRequest, dialog: Dialog) -> None:
 
 
 def restore_for_computer(request: RestoreRequest, dialog: Dialog) -> None:
-    """Carry out a request that `hosting/raftsite/restore_steps.py` has sent."""
+    """Carry out a request that `hosting/over_ssh/restore_steps.py` has sent."""
     from raftdjango.ops.health.status import get_status
     from raftdjango.ops.restore.pauses import AgentPause
 

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from django.core.management.base import CommandError
 
-from raftdjango.fileio.output import command_output
 from raftdjango.ops.errors import (
     EXIT_FAILED,
     EXIT_INTERRUPTED,
@@ -17,6 +16,7 @@ from raftdjango.ops.errors import (
     OperationAborted,
     UsageError,
 )
+from raftdjango.utils.files.output import command_output
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,8 +11,6 @@ import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio.project_files import python_files
-from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.site_record import (
     FILE_NAME,
@@ -21,6 +19,8 @@ from raftdjango.ops.site_record import (
     read_sites,
     site_lines,
 )
+from raftdjango.utils.advice import SITE_OPTION_VARIABLE
+from raftdjango.utils.files.project_files import python_files
 
 if TYPE_CHECKING:
     from argparse import Namespace

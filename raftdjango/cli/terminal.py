@@ -7,10 +7,10 @@ import sys
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.management.progress_line import ProgressLine
-from raftdjango.messages.advice import is_for_console_script
+from raftdjango.cli.progress_line import ProgressLine
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.advice import is_for_console_script
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from django.core.management.base import BaseCommand
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 DECLINED = "Nothing was changed."
 

@@ -4,7 +4,7 @@ By default, a request waits once for the writes that precede it, and other reads
 machine's data, which may lag behind the cluster. See docs/ref/transactions.md.
 """
 
-from raftdjango.client.consistency_levels import Level
+from raftdjango.backends.node_client.consistency_levels import Level
 from raftdjango.consistency.querysets import ConsistentManager, ConsistentQuerySet
 from raftdjango.consistency.scopes import (
     Consistency,

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 from django.contrib.auth import get_user_model
 from django.db import Error, connections, router
 
+from raftdjango.backends.node_client import waits
+from raftdjango.backends.node_client.sole_member import is_sole_member
 from raftdjango.backends.sqlite3.lookups import wrapping_queries
 from raftdjango.backends.sqlite3.replication import component_overrides, replication_of
-from raftdjango.client import waits
-from raftdjango.client.sole_member import is_sole_member
 from raftdjango.conf import followed_alias, replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.consistency.sessions import session_aliases

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import models
 
-from raftdjango.client.consistency_levels import (
+from raftdjango.backends.node_client.consistency_levels import (
     Level,
     at_least_level,
     bounded_level,

@@ -15,14 +15,14 @@ from asgiref.sync import iscoroutinefunction
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
-from raftdjango.client import consistency_scopes
-from raftdjango.client.consistency_levels import (
+from raftdjango.backends.node_client import consistency_scopes
+from raftdjango.backends.node_client.consistency_levels import (
     Level,
     at_least_level,
     bounded_level,
     linearizable_level,
 )
-from raftdjango.client.own_writes import last_write_index
+from raftdjango.backends.node_client.own_writes import last_write_index
 from raftdjango.conf import ENGINE, followed_alias, model_aliases, replicated_aliases
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from django.db import connections
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.events.sources import local_database
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.sql.quoting import quote
-from raftdjango.system_tables.schema import read_state
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.system_tables.schema import read_state
 
 if TYPE_CHECKING:
     import sqlite3

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.replication import test_case_write_counts
 from raftdjango.events.sources import local_database
-from raftdjango.system_tables.changes import TableChanges
-from raftdjango.system_tables.schema import read_state
+from raftdjango.formats.system_tables.changes import TableChanges
+from raftdjango.formats.system_tables.schema import read_state
 
 if TYPE_CHECKING:
     import sqlite3

@@ -11,28 +11,28 @@ from django.db import OperationalError, connections, router
 from django.db.models import Model
 from django.utils.functional import cached_property
 
+from raftdjango.backends.node_client import proposal_ids
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.entries import EVENTS_FORMAT_VERSION, ApplyResultKind, Subscribe
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.sql.schema import describe_table, find_table_or_view, fold_case
-from raftdjango.system_tables.events import (
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.formats.entries import EVENTS_FORMAT_VERSION, ApplyResultKind, Subscribe
+from raftdjango.formats.sql.schema import describe_table, find_table_or_view, fold_case
+from raftdjango.formats.system_tables.events import (
     LEASE_MS,
     Action,
     Position,
     find_subscription,
     read_changes,
 )
-from raftdjango.system_tables.schema import AppliedState, read_state
+from raftdjango.formats.system_tables.schema import AppliedState, read_state
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterator
 
-    from raftdjango.entries import Row
-    from raftdjango.system_tables.events import Subscription
+    from raftdjango.formats.entries import Row
+    from raftdjango.formats.system_tables.events import Subscription
 
     ActionName = Literal["insert", "update", "delete", "reset"]
 

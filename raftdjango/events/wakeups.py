@@ -24,13 +24,13 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
+from raftdjango.backends.node_client.stream import ConnectionLost
+from raftdjango.backends.node_client.wakeups import WakeupConnection
 from raftdjango.backends.sqlite3.replication import component_overrides
-from raftdjango.client.stream import ConnectionLost
-from raftdjango.client.wakeups import WakeupConnection
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.events.polling import TablePoller
-from raftdjango.fileio.forks import fork_barrier
-from raftdjango.sql.schema import fold_case
+from raftdjango.formats.sql.schema import fold_case
+from raftdjango.utils.forks import fork_barrier
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator

@@ -22,7 +22,7 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.events.sources import Change, ChangeSource
 from raftdjango.events.wakeups import on_table_change
 from raftdjango.exceptions import ChangesLost, ClusterUnavailable
-from raftdjango.system_tables.events import RETENTION_MS, WATCHERS, Position
+from raftdjango.formats.system_tables.events import RETENTION_MS, WATCHERS, Position
 from raftdjango.transaction.yielding import yield_before_waiting
 
 if TYPE_CHECKING:

@@ -5,6 +5,6 @@ cutover/      the steps of a cutover that run in the project's own Python
 fingerprint/  describes what a raftnode uses, so that a deploy can leave it running
 systemd/      generates the units
 proxy/        generates the configuration of Caddy
-raftsite/     reaches a deployed site over SSH, for the commands in `cli/`
+over_ssh/     reaches a deployed site over SSH, for the commands in `cli/`
 earlier_site  detects an empty cluster whose data can be restored, for `migrate --guarded`
 """

@@ -8,18 +8,18 @@ location therefore cannot keep an existing site from starting.
 
 from __future__ import annotations
 
-from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.archive.reader import has_data
 from raftdjango.conf import backed_up_aliases, database_path, get_settings, group_of, main_alias
-from raftdjango.fileio.locations import LocationError, is_alias
+from raftdjango.formats.archive import ArchiveError, open_archive
+from raftdjango.formats.archive.reader import has_data
 from raftdjango.hosting.deploy.cluster import restore_advice
-from raftdjango.machine.polling import polling
-from raftdjango.messages.advice import command
 from raftdjango.ops.backups.catalog import Catalog
 from raftdjango.ops.backups.manifest import migration_times
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.ops.timelines.local_cluster import cluster_state
+from raftdjango.utils.advice import command
+from raftdjango.utils.files.locations import LocationError, is_alias
+from raftdjango.utils.polling import polling
 
 STATUS_TIMEOUT_S = 10.0
 WITHDRAWAL_TIMEOUT_S = 10.0

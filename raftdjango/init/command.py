@@ -9,7 +9,6 @@ from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction, N
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.init.dialog import Dialog, say, wrap
 from raftdjango.init.errors import InitError
 from raftdjango.init.execution import Execution
@@ -20,6 +19,7 @@ from raftdjango.init.requirements import RequirementsError
 from raftdjango.init.survey import survey_project
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.site_record import PRODUCTION, read_sites
+from raftdjango.utils.files.unix import IS_UNIX, UNIX_REQUIRED
 
 if TYPE_CHECKING:
     from raftdjango.init.image import Image

@@ -1,6 +1,6 @@
 """Keeps local data out of container images, and names the edits that a Dockerfile needs.
 
-`fileio/ignore_rules.py` explains how Docker's ignore file differs from Git's.
+`utils/files/ignore_rules.py` explains how Docker's ignore file differs from Git's.
 """
 
 from __future__ import annotations
@@ -10,22 +10,22 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio.ignore_rules import DOCKER_IGNORE_FILES as IGNORE_FILES
-from raftdjango.fileio.ignore_rules import docker_excludes, parse_docker
 from raftdjango.init.dockerignore import GitBlock
 from raftdjango.init.local_data import COMMENT, escape
 from raftdjango.init.repository import is_tracked
 from raftdjango.init.text import Edit
 from raftdjango.ops.user_files import decode_for_git_or_docker
+from raftdjango.utils.files.ignore_rules import DOCKER_IGNORE_FILES as IGNORE_FILES
+from raftdjango.utils.files.ignore_rules import docker_excludes, parse_docker
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.fileio.ignore_rules import Rule
     from raftdjango.init.dockerignore import Needs
     from raftdjango.init.local_data import LocalData
     from raftdjango.init.project import Project
     from raftdjango.init.repository import Repository
+    from raftdjango.utils.files.ignore_rules import Rule
 
 DOCKERFILE = re.compile(r"(Docker|Container)file([._-].+)?|.+\.[Dd]ockerfile")
 PRIVATE_FILES = (".git", "**/*.env")

@@ -13,8 +13,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.fileio import ignore_rules
-from raftdjango.fileio.ignore_rules import (
+from raftdjango.init.text import Edit
+from raftdjango.utils.files import ignore_rules
+from raftdjango.utils.files.ignore_rules import (
     DOCKER_IGNORE_FILES,
     GITIGNORE,
     KEPT_COMMENT,
@@ -26,7 +27,6 @@ from raftdjango.fileio.ignore_rules import (
     old_docker_excludes,
     parse_docker,
 )
-from raftdjango.init.text import Edit
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

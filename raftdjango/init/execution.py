@@ -16,9 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.applier import remove_database
-from raftdjango.client.local_database import adoption_instructions
-from raftdjango.fileio import durable, unsynced
+from raftdjango.backends.node_client.local_database import adoption_instructions
 from raftdjango.init.database import list_migrations
 from raftdjango.init.dialog import say
 from raftdjango.init.errors import InitError
@@ -26,6 +24,8 @@ from raftdjango.init.open_files import reject_if_open
 from raftdjango.init.progress import Progress
 from raftdjango.init.requirements import RequirementsError
 from raftdjango.init.text import read_if_exists
+from raftdjango.node.applier import remove_database
+from raftdjango.utils.files import durable, unsynced
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

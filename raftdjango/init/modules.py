@@ -14,8 +14,8 @@ from importlib.util import resolve_name
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio.project_files import python_files
 from raftdjango.init.errors import InitError
+from raftdjango.utils.files.project_files import python_files
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

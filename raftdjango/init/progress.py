@@ -6,7 +6,7 @@ import json
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio import durable
+from raftdjango.utils.files import durable
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -7,8 +7,8 @@ import json
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio.ignore_rules import split_lines
 from raftdjango.ops.user_files import declared_encoding, decode_for_git_or_docker
+from raftdjango.utils.files.ignore_rules import split_lines
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

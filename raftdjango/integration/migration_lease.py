@@ -16,25 +16,25 @@ from typing import TYPE_CHECKING
 from django.core.management.base import CommandError
 from django.db import connections
 
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.backends.sqlite3.apply_errors import MIGRATION_LOCK_LOST, raise_apply_error
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import untraced
-from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.conf import get_settings
-from raftdjango.entries import FORMAT_VERSION, MigrationLock
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
     MigrationLockLost,
     ReplicationError,
 )
+from raftdjango.formats.entries import FORMAT_VERSION, MigrationLock
 from raftdjango.models import Lock
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from raftdjango.backends.sqlite3.replication import Replication
-    from raftdjango.wire.status import LongEntryStatus
+    from raftdjango.formats.wire.status import LongEntryStatus
 
 logger = logging.getLogger("raftdjango.migrations")
 

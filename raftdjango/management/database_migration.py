@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 from django.core.management.base import CommandError
 from django.db import connections, transaction
 
+from raftdjango.backends.node_client.local_database import adoption_instructions
 from raftdjango.backends.sqlite3.capture.project_triggers import triggers_to_recreate
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.space_check import wait_for_reports
-from raftdjango.client.local_database import adoption_instructions
 from raftdjango.conf import database_directory_problem, get_settings, is_shard
 from raftdjango.exceptions import (
     ClusterUnavailable,
@@ -28,9 +28,9 @@ from raftdjango.exceptions import (
     NotEnoughSpace,
     TransactionConflict,
 )
-from raftdjango.fileio.sqlite_temp import set_sqlite_temp_directory
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.integration.migration_lease import migration_lock
 from raftdjango.management.late_apps import find_late_apps, run_recorded_migrations
-from raftdjango.management.migration_lease import migration_lock
 from raftdjango.management.migration_progress import StatementTracker, show_progress
 from raftdjango.management.migration_transaction import atomic_migration
 from raftdjango.management.missing_tables import (
@@ -38,8 +38,8 @@ from raftdjango.management.missing_tables import (
     dropped_models,
     has_unapplied_migrations,
 )
-from raftdjango.sql.quoting import quote
 from raftdjango.transaction import transaction_mode
+from raftdjango.utils.files.sqlite_temp import set_sqlite_temp_directory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from django.db.migrations import Migration
 
     from raftdjango.backends.sqlite3.replication import Replication
-    from raftdjango.management.migration_lease import MigrationLease
+    from raftdjango.integration.migration_lease import MigrationLease
 
 ATTEMPTS_MAX = 3
 """Maximum number of attempts if a migration loses the write lock, e.g. after a leader change."""

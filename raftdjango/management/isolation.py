@@ -36,8 +36,8 @@ from django.conf import settings
 from django.db.backends.signals import connection_created
 
 from raftdjango.conf import OPERATOR_COMMANDS
-from raftdjango.fileio.output import release_output, reserve_output
 from raftdjango.settings.project_threads import hold_project_threads
+from raftdjango.utils.files.output import release_output, reserve_output
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

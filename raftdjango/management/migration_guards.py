@@ -9,17 +9,17 @@ from django.core.management import CommandError
 from django.db import connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.checks.pending_migrations import find_hazards
 from raftdjango.conf import main_alias, replicated_aliases
 from raftdjango.exceptions import ReplicationError
 from raftdjango.hosting.cutover.migrating import catch_up
 from raftdjango.hosting.earlier_site import check_is_restored
-from raftdjango.management.migration_lease import migration_lock
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import instruction
-from raftdjango.migration_analysis.databases import migrated_aliases, read_states
-from raftdjango.migration_analysis.reports import MigrationProblem
+from raftdjango.integration.checks.pending_migrations import find_hazards
+from raftdjango.integration.migration_analysis.databases import migrated_aliases, read_states
+from raftdjango.integration.migration_analysis.reports import MigrationProblem
+from raftdjango.integration.migration_lease import migration_lock
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

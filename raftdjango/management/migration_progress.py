@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.sql.tokenizer import TokenKind, tokenize
+from raftdjango.formats.sql.tokenizer import TokenKind, tokenize
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

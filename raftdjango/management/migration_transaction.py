@@ -25,7 +25,7 @@ def atomic_migration(
 ) -> Iterator[None]:
     """Wrap the execution and recording of one migration in a transaction, where possible."""
     # Django's system checks import the `migrate` command in every other command too.
-    from raftdjango.migration_analysis.steps import only_changes_models
+    from raftdjango.integration.migration_analysis.steps import only_changes_models
 
     with ExitStack() as stack:
 

@@ -23,7 +23,7 @@ from django.db.migrations.loader import MigrationLoader
 
 from raftdjango.conf import database_arguments
 from raftdjango.management.migration_transaction import schema_transaction
-from raftdjango.messages.advice import command
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

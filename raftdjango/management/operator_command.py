@@ -18,10 +18,10 @@ from django.core.checks.registry import registry
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, SystemCheckError
 
-from raftdjango.client.consistency_scopes import unchecked
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.conf import NODE_CHECKS
-from raftdjango.fileio.output import command_output
 from raftdjango.management.isolation import isolation
+from raftdjango.utils.files.output import command_output
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio.lazy_exports import lazy_exports
+from raftdjango.utils.lazy_exports import lazy_exports
 
 if TYPE_CHECKING:
     from raftdjango.middleware.decorators import never_retry, retry_on_conflict

@@ -11,8 +11,8 @@ from django.http import HttpResponse, JsonResponse
 from django.template import TemplateDoesNotExist, loader
 from django.utils.translation import gettext
 
+from raftdjango.backends.node_client.own_writes import WriteTracker, recording
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
-from raftdjango.client.own_writes import WriteTracker, recording
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,

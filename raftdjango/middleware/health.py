@@ -49,12 +49,12 @@ from django.http import HttpResponse, JsonResponse
 from django.urls import get_resolver
 from django.utils.log import log_response
 
+from raftdjango.backends.node_client import kept_connections, outages, retirement
+from raftdjango.backends.node_client.local_database import local_state
+from raftdjango.backends.node_client.peer_probes import PeerProbes
+from raftdjango.backends.node_client.socket import SocketClient
+from raftdjango.backends.node_client.sole_member import lists_only_this_machine
 from raftdjango.backends.sqlite3.replication import component_overrides
-from raftdjango.client import kept_connections, outages, retirement
-from raftdjango.client.local_database import local_state
-from raftdjango.client.peer_probes import PeerProbes
-from raftdjango.client.socket import SocketClient
-from raftdjango.client.sole_member import lists_only_this_machine
 from raftdjango.conf import (
     DRAIN_DIR_VARIABLE,
     UP_TO_DATE_FILE_VARIABLE,
@@ -65,18 +65,18 @@ from raftdjango.conf import (
     raw_settings,
     replicated_aliases,
 )
-from raftdjango.data_dir.boot_marker import must_reapply_log
-from raftdjango.data_dir.corruption_report import is_corruption_reported
-from raftdjango.data_dir.divergence_marker import read_marker
-from raftdjango.data_dir.known_addresses import clone_reason
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.forks import PerProcess
+from raftdjango.formats.data_dir.boot_marker import must_reapply_log
+from raftdjango.formats.data_dir.corruption_report import is_corruption_reported
+from raftdjango.formats.data_dir.divergence_marker import read_marker
+from raftdjango.formats.data_dir.known_addresses import clone_reason
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.formats.wire.status import established_groups
 from raftdjango.middleware.base import Middleware
 from raftdjango.middleware.maintenance_page import MAINTENANCE_HEADERS, MAINTENANCE_PAGE
 from raftdjango.middleware.shared_result import SharedResult
 from raftdjango.settings.deploy import deploy_settings
-from raftdjango.wire.status import established_groups
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -84,7 +84,7 @@ if TYPE_CHECKING:
     from django.http import HttpRequest
     from django.http.response import HttpResponseBase
 
-    from raftdjango.wire.status import Status
+    from raftdjango.formats.wire.status import Status
 
 logger = logging.getLogger("raftdjango.requests")
 

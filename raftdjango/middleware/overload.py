@@ -5,17 +5,17 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from raftdjango.admission.entering import (
+from raftdjango.middleware.admission.entering import (
     admit,
     before_view,
     queue_timeout_s,
     record_threads,
     respond_when_admitted,
 )
-from raftdjango.admission.gate import REQUESTS_MAX, Overloaded, RequestGate
-from raftdjango.admission.rejections import rejection_response
-from raftdjango.fileio.forks import PerProcess
+from raftdjango.middleware.admission.gate import REQUESTS_MAX, Overloaded, RequestGate
+from raftdjango.middleware.admission.rejections import rejection_response
 from raftdjango.middleware.base import Middleware
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable

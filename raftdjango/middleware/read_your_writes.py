@@ -24,9 +24,9 @@ from django.db import connections
 from django.http import HttpResponse
 from django.http.request import HttpHeaders
 
+from raftdjango.backends.node_client.consistency_levels import at_least_level
+from raftdjango.backends.node_client.own_writes import recording
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.client.consistency_levels import at_least_level
-from raftdjango.client.own_writes import recording
 from raftdjango.conf import group_of, is_shard, replicated_aliases
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ReplicationError

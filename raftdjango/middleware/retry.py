@@ -18,7 +18,7 @@ from django.db import connections
 from django.http import HttpResponse
 from django.http.request import UnreadablePostError
 
-from raftdjango.client.own_writes import WriteTracker, recording
+from raftdjango.backends.node_client.own_writes import WriteTracker, recording
 from raftdjango.conf import model_aliases
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.middleware.base import Middleware

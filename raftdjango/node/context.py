@@ -17,21 +17,21 @@ import os
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raftdjango.formats.wire.peer_pb2 import History
 from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.node.removals import Removals
 from raftdjango.node.tasks import Tasks
 from raftdjango.node.wakeups import Wakeups
-from raftdjango.wire.peer_pb2 import History
-from raftdjango.write_lock.drain import Drain
+from raftdjango.node.write_lock.drain import Drain
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
     from pathlib import Path
 
-    from raftdjango.applier.database_files import DatabaseFiles
     from raftdjango.conf import Settings
+    from raftdjango.formats.wire.status import Status
+    from raftdjango.node.applier.database_files import DatabaseFiles
     from raftdjango.node.errors import SnapshotNeeded
-    from raftdjango.wire.status import Status
 
     Handlers = Mapping[type, Callable[..., Any]]
 

@@ -1,6 +1,7 @@
 """Errors that prevent a raftnode from starting. Their messages are written for the operator.
 
-The base classes and `LogLost` are defined in `data_dir/errors.py` because `raftctl` also uses them.
+The base classes and `LogLost` are defined in `formats/data_dir/errors.py` because `raftctl` also
+uses them.
 """
 
 from __future__ import annotations
@@ -8,9 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import database_arguments
-from raftdjango.data_dir.errors import LogLost, SnapshotNeeded, StartupError
-from raftdjango.messages.advice import offline_instruction
-from raftdjango.sql.integrity import corruption_clause
+from raftdjango.formats.data_dir.errors import LogLost, SnapshotNeeded, StartupError
+from raftdjango.formats.sql.integrity import corruption_clause
+from raftdjango.utils.advice import offline_instruction
 
 if TYPE_CHECKING:
     from pathlib import Path

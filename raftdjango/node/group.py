@@ -50,12 +50,12 @@ if TYPE_CHECKING:
     from collections.abc import Sequence, Sized
 
     from raftcore.types import Entry
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.link.lanes import ConnectionLimits
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
     from raftdjango.node.status.machine import MachineInfo
-    from raftdjango.wire.status import Status
 
 
 @dataclass(slots=True)

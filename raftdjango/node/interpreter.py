@@ -10,9 +10,9 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, TextIO
 
-from raftdjango.fileio.open_files import raise_open_files_limit
-from raftdjango.machine.allocator import RELEASE_INTERVAL_S, release_free_memory, use_one_arena
 from raftdjango.node.tasks import run_periodically
+from raftdjango.utils.allocator import RELEASE_INTERVAL_S, release_free_memory, use_one_arena
+from raftdjango.utils.files.open_files import raise_open_files_limit
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -17,19 +17,19 @@ from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from raftdjango.applier import Locked, remove_database
+from raftdjango.formats.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S
 from raftdjango.node.app_socket.server import AppSocketServer
+from raftdjango.node.applier import Locked, remove_database
 from raftdjango.node.database.installing import received_snapshot_path
 from raftdjango.node.errors import SnapshotNeeded, StartupError
 from raftdjango.node.tasks import Stopped, cancel_on, offload, wait_until
-from raftdjango.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.app_socket.server import Responder, Session
     from raftdjango.node.context import Context
-    from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -17,8 +17,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import boot_marker
-from raftdjango.fileio.space import is_full
+from raftdjango.formats.data_dir import boot_marker
+from raftdjango.formats.wire.peer_pb2 import Join
 from raftdjango.node.app_socket.sessions import AppSession, ClosedSession
 from raftdjango.node.context import Context
 from raftdjango.node.database.healing_history import HealingHistory
@@ -59,16 +59,16 @@ from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
 from raftdjango.node.status.machine import MachineInfo
 from raftdjango.node.status.summary import down_health
 from raftdjango.node.tasks import run_periodically
-from raftdjango.wire.peer_pb2 import Join
+from raftdjango.utils.files.space import is_full
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Iterable, Mapping
     from pathlib import Path
 
     from raftdjango.conf import Settings
+    from raftdjango.formats.system_tables.members import MemberRow
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.app_socket.server import Responder, Session
-    from raftdjango.system_tables.members import MemberRow
-    from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
 

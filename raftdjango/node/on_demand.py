@@ -1,8 +1,9 @@
 """The raftnode that an application process starts for a project without `NODES`.
 
-See `client/starter.py` for the application's side. The node exits in any of these cases:
+See `backends/node_client/starter.py` for the application's side. The node exits in any of these
+cases:
 
-* All processes that have used it have exited. See `data_dir/on_demand_users.py`.
+* All processes that have used it have exited. See `formats/data_dir/on_demand_users.py`.
 * Its application sockets have had no connection for `LINGER_S`, apart from connections that only
   wait for changes. A process that has written keeps a connection open, either active or pooled.
 * Another process claims `DATA_DIR`.
@@ -25,15 +26,20 @@ from typing import TYPE_CHECKING
 import django
 from django.conf import settings as django_settings
 
-from raftdjango.applier.checkpoints import empty_wal
-from raftdjango.client.starter import CONFIG_VARIABLE
+from raftdjango.backends.node_client.starter import CONFIG_VARIABLE
 from raftdjango.conf import Settings
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.errors import RESET_ADVICE
-from raftdjango.data_dir.lock import DataDirInUse
-from raftdjango.data_dir.on_demand_files import FileLock, OnDemandReport, is_locked, write_report
-from raftdjango.data_dir.on_demand_users import has_users
-from raftdjango.entries import FORMAT_VERSION
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.errors import RESET_ADVICE
+from raftdjango.formats.data_dir.lock import DataDirInUse
+from raftdjango.formats.data_dir.on_demand_files import (
+    FileLock,
+    OnDemandReport,
+    is_locked,
+    write_report,
+)
+from raftdjango.formats.data_dir.on_demand_users import has_users
+from raftdjango.formats.entries import FORMAT_VERSION
+from raftdjango.node.applier.checkpoints import empty_wal
 from raftdjango.node.errors import StartupError
 from raftdjango.node.interpreter import configure_logging, run_node
 from raftdjango.node.member import RaftNode

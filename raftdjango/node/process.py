@@ -13,18 +13,18 @@ from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from raftdjango.data_dir.database_lock import check_not_in_use
-from raftdjango.data_dir.known_addresses import BEING_CLONED, clone_reason
-from raftdjango.data_dir.lock import DataDirLock
-from raftdjango.data_dir.set_aside_marker import SetAsideMarker
-from raftdjango.fileio.scratch import remove_leftovers
-from raftdjango.fileio.sqlite_temp import set_sqlite_temp_directory
+from raftdjango.formats.data_dir.database_lock import check_not_in_use
+from raftdjango.formats.data_dir.known_addresses import BEING_CLONED, clone_reason
+from raftdjango.formats.data_dir.lock import DataDirLock
+from raftdjango.formats.data_dir.set_aside_marker import SetAsideMarker
 from raftdjango.node.context import Process
 from raftdjango.node.database.invalid_wal import repair_invalid_wal
 from raftdjango.node.errors import StartupError
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.http.server import HttpServer
 from raftdjango.node.tasks import Tasks, offload
+from raftdjango.utils.files.scratch import remove_leftovers
+from raftdjango.utils.files.sqlite_temp import set_sqlite_temp_directory
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

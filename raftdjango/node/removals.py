@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from raftdjango.messages.advice import ANOTHER, instruction
+from raftdjango.utils.advice import ANOTHER, instruction
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -6,7 +6,7 @@ so replication offers no protection against a shortage.
 
 from __future__ import annotations
 
-from raftdjango.fileio.unix import IS_UNIX
+from raftdjango.utils.files.unix import IS_UNIX
 
 if IS_UNIX:  # raftctl also imports this file on Windows, which has no `resource` module.
     import resource

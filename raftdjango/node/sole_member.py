@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING
 
 from raftcore import Membership
 from raftcore.state.membership import MembershipHistory
-from raftdjango.client.local_database import connect_read_only
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.database_marker import recorded_database
-from raftdjango.data_dir.identity import cluster_ids
-from raftdjango.entries import MemberRole, member_name
-from raftdjango.messages.advice import HERE, OWN_TOOLS, command
+from raftdjango.backends.node_client.local_database import connect_read_only
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.database_marker import recorded_database
+from raftdjango.formats.data_dir.identity import cluster_ids
+from raftdjango.formats.entries import MemberRole, member_name
+from raftdjango.formats.system_tables.members import read_members
+from raftdjango.formats.system_tables.schema import read_state
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import StartupError
 from raftdjango.node.raft.opening import open_log
-from raftdjango.system_tables.members import read_members
-from raftdjango.system_tables.schema import read_state
+from raftdjango.utils.advice import HERE, OWN_TOOLS, command
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

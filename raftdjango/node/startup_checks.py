@@ -13,19 +13,23 @@ from __future__ import annotations
 import sqlite3
 from typing import TYPE_CHECKING
 
-from raftdjango.client.local_database import adoption_instructions
+from raftdjango.backends.node_client.local_database import adoption_instructions
 from raftdjango.conf import database_arguments
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.database_lock import lock_path
-from raftdjango.data_dir.replica_marker import check_not_replica
-from raftdjango.fileio import durable
-from raftdjango.fileio.permissions import current_user_name, first_inaccessible, inaccessible_reason
-from raftdjango.messages.advice import HERE, command, instruction
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.database_lock import lock_path
+from raftdjango.formats.data_dir.replica_marker import check_not_replica
+from raftdjango.formats.sql.integrity import may_be_corruption
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import DatabaseBehindLog, DatabaseIncomplete, LogLost, StartupError
 from raftdjango.node.link.http.address import check_address
 from raftdjango.node.link.http.tls import ServerCertificate, has_own_certificate
-from raftdjango.sql.integrity import may_be_corruption
+from raftdjango.utils.advice import HERE, command, instruction
+from raftdjango.utils.files import durable
+from raftdjango.utils.files.permissions import (
+    current_user_name,
+    first_inaccessible,
+    inaccessible_reason,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -33,8 +37,8 @@ if TYPE_CHECKING:
 
     from raftcore.storage.protocol import LogReader
     from raftdjango.conf import Settings
-    from raftdjango.data_dir.identity import Identity
-    from raftdjango.system_tables.schema import AppliedState
+    from raftdjango.formats.data_dir.identity import Identity
+    from raftdjango.formats.system_tables.schema import AppliedState
 
 
 def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:

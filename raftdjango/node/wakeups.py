@@ -14,10 +14,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
+from raftdjango.formats.sql.schema import fold_case
+from raftdjango.formats.system_tables.changes import ALL_TABLES
+from raftdjango.formats.wire.application_pb2 import Request, Response
 from raftdjango.node.limits import WAIT_NAMES_LENGTH_MAX, WAIT_TABLES_MAX
-from raftdjango.sql.schema import fold_case
-from raftdjango.system_tables.changes import ALL_TABLES
-from raftdjango.wire.application_pb2 import Request, Response
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 
-from raftdjango.archive.markers import own_domain
 from raftdjango.conf import get_settings
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.claim_files import ClaimFiles
-from raftdjango.messages.advice import command
+from raftdjango.formats.archive.markers import own_domain
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.claim_files import ClaimFiles
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from pathlib import Path

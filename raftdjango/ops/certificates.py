@@ -18,9 +18,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftdjango.fileio import durable
+from raftdjango.formats.wire.authority import add_usage, host_name
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.wire.authority import add_usage, host_name
+from raftdjango.utils.files import durable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

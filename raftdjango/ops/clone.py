@@ -23,16 +23,8 @@ from typing import TYPE_CHECKING
 from django.db import Error, connections
 
 from raftcore.storage.errors import StorageError
-from raftdjango.applier import (
-    EnvironmentFault,
-    copy_database,
-    open_database,
-    open_for_editing,
-    remove_database,
-)
-from raftdjango.applier.restoring import copy_into
-from raftdjango.client.local_database import connect_read_only
-from raftdjango.client.lost_database import has_lost_data, is_nearly_empty
+from raftdjango.backends.node_client.local_database import connect_read_only
+from raftdjango.backends.node_client.lost_database import has_lost_data, is_nearly_empty
 from raftdjango.conf import (
     DEFAULT_URL,
     database_path,
@@ -41,13 +33,18 @@ from raftdjango.conf import (
     is_cache_only,
     replicated_aliases,
 )
-from raftdjango.data_dir import known_addresses, layout
-from raftdjango.data_dir.database_marker import recorded_database
-from raftdjango.data_dir.identity import open_identity
-from raftdjango.fileio import durable, unsynced
-from raftdjango.fileio.progress import no_progress
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import EACH, HERE, instruction
+from raftdjango.formats.data_dir import known_addresses, layout
+from raftdjango.formats.data_dir.database_marker import recorded_database
+from raftdjango.formats.data_dir.identity import open_identity
+from raftdjango.formats.sql.integrity import may_be_corruption
+from raftdjango.node.applier import (
+    EnvironmentFault,
+    copy_database,
+    open_database,
+    open_for_editing,
+    remove_database,
+)
+from raftdjango.node.applier.restoring import copy_into
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stored_state import read_stored_state
@@ -64,13 +61,16 @@ from raftdjango.ops.repair.recover import (
 )
 from raftdjango.ops.repair.set_aside import site_paths
 from raftdjango.shards.databases import KEYS_ALIAS
-from raftdjango.sql.integrity import may_be_corruption
+from raftdjango.utils.advice import EACH, HERE, instruction
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 QUARANTINE_LABEL = "before-clone"
 INTERRUPTED_MESSAGE = (

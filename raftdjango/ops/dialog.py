@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from django.core.management.color import no_style
 
-from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 
 class Dialog:

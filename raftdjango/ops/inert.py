@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.applier import open_for_editing
-from raftdjango.manual import help_command
+from raftdjango.formats.sql.schema import has_table
+from raftdjango.formats.system_tables.former_tasks import FORMER_HOUSEKEEPING_TASKS
+from raftdjango.node.applier import open_for_editing
 from raftdjango.ops.text.lists import format_list
-from raftdjango.sql.schema import has_table
-from raftdjango.system_tables.former_tasks import FORMER_HOUSEKEEPING_TASKS
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     import sqlite3

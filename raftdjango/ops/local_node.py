@@ -10,8 +10,8 @@ from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.backends.sqlite3.replication import replication_of
 
 if TYPE_CHECKING:
-    from raftdjango.client import NodeClient
-    from raftdjango.entries import Body
+    from raftdjango.backends.node_client import NodeClient
+    from raftdjango.formats.entries import Body
 
 
 def node_client(alias: str) -> NodeClient:

@@ -12,10 +12,10 @@ from django.core.exceptions import SuspiciousFileOperation
 from django.core.files import File
 
 from raftdjango.consistency import linearizable
-from raftdjango.fileio import durable, unsynced
-from raftdjango.fileio.progress import no_progress
-from raftdjango.fileio.transfer import digest_of
 from raftdjango.storage.bucket import normalize_name
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.files.transfer import digest_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -6,7 +6,7 @@ from concurrent.futures import Future
 from threading import Thread
 from typing import TYPE_CHECKING, TypeVar
 
-from raftdjango.client.consistency_scopes import unchecked
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

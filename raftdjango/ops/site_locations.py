@@ -22,23 +22,28 @@ import os
 from typing import TYPE_CHECKING, NamedTuple, TypedDict
 from urllib.parse import urlsplit
 
-from raftdjango.archive import open_archive
-from raftdjango.archive.reader import has_data, is_after_start
 from raftdjango.conf import DEFAULT_URL, database_path, get_settings, group_of, main_alias
-from raftdjango.fileio.installation import check_can_import
-from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
+from raftdjango.formats.archive import open_archive
+from raftdjango.formats.archive.reader import has_data, is_after_start
 from raftdjango.ops.archive_claim import is_claimed
 from raftdjango.ops.backups.catalog import Catalog
 from raftdjango.ops.backups.manifest import local_cluster_id, short_id
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.times import format_time
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.files.locations import (
+    DirectoryLocation,
+    LocationError,
+    is_alias,
+    open_location,
+)
+from raftdjango.utils.installation import check_can_import
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
     from pathlib import Path
 
-    from raftdjango.archive import Timeline
+    from raftdjango.formats.archive import Timeline
 
 SETTINGS = ("ARCHIVE", "BACKUPS")
 OWN_LOCATION_ADVICE = (

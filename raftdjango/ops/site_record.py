@@ -12,8 +12,8 @@ import re
 import tomllib
 from pathlib import Path
 
-from raftdjango.messages.advice import site_option
 from raftdjango.ops.errors import UsageError
+from raftdjango.utils.advice import site_option
 
 FILE_NAME = "raftdjango.toml"
 PRODUCTION = "production"

@@ -15,7 +15,6 @@ from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.conf import ENGINE, RESERVED_FOR
 from raftdjango.hosting.deploy.remote.paths import SitePaths
-from raftdjango.messages.upgrades import UPGRADE_STEPS
 from raftdjango.settings import containers
 from raftdjango.settings.arguments import HOST, is_host_name, reject, settings_helper, string_list
 from raftdjango.settings.backups import use_backups
@@ -31,6 +30,7 @@ from raftdjango.settings.namespace import (
     has_app,
 )
 from raftdjango.settings.proxy import use_cdn, use_proxy
+from raftdjango.utils.upgrades import UPGRADE_STEPS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio.lazy_exports import lazy_exports
 from raftdjango.shards.databases import all_shards, shard_databases
+from raftdjango.utils.lazy_exports import lazy_exports
 
 if TYPE_CHECKING:
     from raftdjango.shards.admin_middleware import AdminShardMiddleware

@@ -22,10 +22,10 @@ from django.db.models import Count, QuerySet
 
 from raftdjango.consistency import linearizable, local
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
-from raftdjango.messages.advice import command
 from raftdjango.shards import current
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE, all_shards, is_sharded, sharded_apps
 from raftdjango.shards.router import APP_LABEL, ShardRouter
+from raftdjango.utils.advice import command
 
 KEY_LENGTH_MAX = 255
 SETUP_HINT = (

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from django.db import models
 
+from raftdjango.formats.system_tables.internal_models import InternalModel
 from raftdjango.shards.databases import KEYS_TABLE
-from raftdjango.system_tables.internal_models import InternalModel
 
 
 class ShardKey(InternalModel):

@@ -16,10 +16,10 @@ from django.core.files.storage import Storage
 from django.utils.deconstruct import deconstructible
 from django.utils.encoding import filepath_to_uri
 
-from raftdjango.messages.advice import instruction
 from raftdjango.storage.bucket import Bucket, normalize_name
 from raftdjango.storage.files import StoredFile
 from raftdjango.storage.public import PublicPrefixes
+from raftdjango.utils.advice import instruction
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

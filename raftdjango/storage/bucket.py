@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, Any
 from django.core.exceptions import ImproperlyConfigured, SuspiciousFileOperation
 from django.db import connections
 
-from raftdjango.client.consistency_scopes import has_explicit_level
+from raftdjango.backends.node_client.consistency_scopes import has_explicit_level
 from raftdjango.conf import (
     describe_cache_only,
     get_settings,

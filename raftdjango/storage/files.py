@@ -23,8 +23,8 @@ from typing import IO, TYPE_CHECKING, Any, Self
 from django.core.exceptions import SynchronousOnlyOperation
 from django.core.files import File
 
-from raftdjango.fileio.temporary import DiskFull, RawTemporaryFile
 from raftdjango.storage.bucket import CHUNK_BYTES
+from raftdjango.utils.files.temporary import DiskFull, RawTemporaryFile
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -17,11 +17,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from django.db import connections, transaction
 
+from raftdjango.backends.node_client import work
+from raftdjango.backends.node_client.consistency_scopes import (
+    active_scope,
+    has_explicit_level,
+    is_unchecked,
+)
 from raftdjango.backends.sqlite3.read_waits import has_current_reads
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import executemany_untraced
-from raftdjango.client import work
-from raftdjango.client.consistency_scopes import active_scope, has_explicit_level, is_unchecked
 from raftdjango.consistency import linearizable, local
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction import atomic_retry

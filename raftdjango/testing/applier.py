@@ -5,20 +5,20 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.digests import project_tables, tables_digest
-from raftdjango.applier.errors import RollbackRequired
-from raftdjango.applier.state_machine import StateMachine
-from raftdjango.applier.statements import execute_pinned
-from raftdjango.entries import Statement, decode_command
-from raftdjango.system_tables.errors import EnvironmentFault
-from raftdjango.system_tables.schema import PREFIX
+from raftdjango.formats.entries import Statement, decode_command
+from raftdjango.formats.system_tables.errors import EnvironmentFault
+from raftdjango.formats.system_tables.schema import PREFIX
+from raftdjango.node.applier.digests import project_tables, tables_digest
+from raftdjango.node.applier.errors import RollbackRequired
+from raftdjango.node.applier.state_machine import StateMachine
+from raftdjango.node.applier.statements import execute_pinned
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.applier import LogEntry
-    from raftdjango.entries import ApplyResult, WriteSet
-    from raftdjango.sql.pinning import Pinning
+    from raftdjango.formats.entries import ApplyResult, WriteSet
+    from raftdjango.formats.sql.pinning import Pinning
+    from raftdjango.node.applier import LogEntry
 
 TERM = 1
 """The Raft term of every entry, since a test cluster never holds an election."""

@@ -14,7 +14,7 @@ from multiprocessing.util import get_temp_dir
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.fileio.unix import IS_UNIX
+from raftdjango.utils.files.unix import IS_UNIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -20,13 +20,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, cast
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError
 
-from raftdjango.applier import Applier, LogEntry, commands, open_database
-from raftdjango.applier.conflict_winners import ConflictWinners
+from raftdjango.backends.node_client import LockedOut, Outcome, proposal_ids
+from raftdjango.backends.node_client.local_database import local_outcome
 from raftdjango.backends.sqlite3.capture.journal import new_pins
 from raftdjango.backends.sqlite3.replication import ConnectionComponents, replication_of
-from raftdjango.client import LockedOut, Outcome, proposal_ids
-from raftdjango.client.local_database import local_outcome
-from raftdjango.entries import (
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.entries import (
     FORMAT_VERSION,
     ApplyResultKind,
     Command,
@@ -35,11 +34,13 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.fileio.forks import acquire_barriers
-from raftdjango.sql.schema import has_table
-from raftdjango.system_tables.events import WATCHERS
-from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION, stored_outcome
+from raftdjango.formats.sql.schema import has_table
+from raftdjango.formats.system_tables.events import WATCHERS
+from raftdjango.formats.system_tables.schema import EVENT, SUBSCRIPTION, stored_outcome
+from raftdjango.formats.wire.application_pb2 import KeepLock
+from raftdjango.formats.wire.status import MemberState, healthy_status, unreported_row
+from raftdjango.node.applier import Applier, LogEntry, commands, open_database
+from raftdjango.node.applier.conflict_winners import ConflictWinners
 from raftdjango.testing import children, contents, injection
 from raftdjango.testing.applier import TERM, verify_digest
 from raftdjango.testing.leader import InProcessLeader
@@ -50,17 +51,16 @@ from raftdjango.testing.testcase import (
     RouterUnderTest,
     in_test_case,
 )
-from raftdjango.wire.application_pb2 import KeepLock
-from raftdjango.wire.status import MemberState, healthy_status, unreported_row
+from raftdjango.utils.forks import acquire_barriers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from raftdjango.backends.sqlite3.django_state import DjangoState
-    from raftdjango.entries import ApplyResult
-    from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
-    from raftdjango.wire.commit_token import CommitToken
-    from raftdjango.wire.status import MemberStatus, Status
+    from raftdjango.formats.entries import ApplyResult
+    from raftdjango.formats.wire.application_pb2 import LockEvent, LockRequest, LockState
+    from raftdjango.formats.wire.commit_token import CommitToken
+    from raftdjango.formats.wire.status import MemberStatus, Status
 
 TRANSACTION_BYTES_MAX = 64 * 1024 * 1024
 APPLIED_INDEX_SQL = "SELECT applied_index FROM main.raftdjango_state"

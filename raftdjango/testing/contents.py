@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.sql.schema import has_table
+from raftdjango.formats.sql.schema import has_table
 
 if TYPE_CHECKING:
     import sqlite3

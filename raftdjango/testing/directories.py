@@ -8,7 +8,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from raftdjango.fileio.unix import may_be_alive
+from raftdjango.utils.files.unix import may_be_alive
 
 SHARED_MEMORY_DIR = Path("/dev/shm")  # noqa: S108 - files are created in a dedicated subdirectory
 PREFIX = f"raftdjango-test-{os.getuid() if hasattr(os, 'getuid') else 0}"

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
+from raftdjango.backends.node_client import Outcome
 from raftdjango.backends.sqlite3.apply_errors import RETRY_ADVICE
-from raftdjango.client import Outcome
-from raftdjango.entries import (
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     BlindDelete,
@@ -24,14 +25,13 @@ from raftdjango.entries import (
     WriteSet,
     decode_command,
 )
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.fileio.forks import PerProcess
-from raftdjango.wire.commit_token import CommitToken
+from raftdjango.formats.wire.commit_token import CommitToken
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.entries import Row
+    from raftdjango.formats.entries import Row
 
 INJECTED_NOTE = "(injected by raftdjango.testing.faults)"
 

@@ -17,8 +17,8 @@ from unittest import mock
 from django.core.handlers.base import BaseHandler
 
 from raftdjango.backends.sqlite3.consistent_reads import _sync_point_by_path
-from raftdjango.fileio.forks import PerProcess
 from raftdjango.transaction import positions
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -9,16 +9,16 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from raftdjango.client import LockedOut
-from raftdjango.wire.placement import NotAppended
-from raftdjango.write_lock.node import Locks
+from raftdjango.backends.node_client import LockedOut
+from raftdjango.formats.wire.placement import NotAppended
+from raftdjango.node.write_lock.node import Locks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.client import Outcome
-    from raftdjango.wire.application_pb2 import KeepLock, LockRequest, LockState
-    from raftdjango.wire.peer_pb2 import LockMessage
+    from raftdjango.backends.node_client import Outcome
+    from raftdjango.formats.wire.application_pb2 import KeepLock, LockRequest, LockState
+    from raftdjango.formats.wire.peer_pb2 import LockMessage
 
 SWEEP_INTERVAL_S = 0.02
 """Interval between checks for expired locks and lock requests while a thread is waiting."""

@@ -21,7 +21,8 @@ from sqlite3 import IntegrityError
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.applier import LogEntry
+from raftdjango.backends.node_client import Outcome
+from raftdjango.backends.node_client.own_writes import record_commit
 from raftdjango.backends.sqlite3 import committer
 from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
@@ -29,12 +30,11 @@ from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.replication import replication_of, test_case_write_counts
 from raftdjango.backends.sqlite3.routing import StatementRouter
 from raftdjango.backends.sqlite3.writes import execute_write
-from raftdjango.client import Outcome
-from raftdjango.client.own_writes import record_commit
-from raftdjango.entries import Statement, WriteSet, decode_command, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
-from raftdjango.sql.classify import WRITE_KINDS, StatementKind
-from raftdjango.system_tables.events import read_subscriptions
+from raftdjango.formats.entries import Statement, WriteSet, decode_command, encode_command
+from raftdjango.formats.sql.classify import WRITE_KINDS, StatementKind
+from raftdjango.formats.system_tables.events import read_subscriptions
+from raftdjango.node.applier import LogEntry
 from raftdjango.testing import injection
 from raftdjango.testing.applier import TERM, NestedApplier, expected_digest
 
@@ -43,10 +43,10 @@ if TYPE_CHECKING:
 
     from django.db.backends.base.base import BaseDatabaseWrapper
 
+    from raftdjango.backends.node_client.consistency_levels import Level
     from raftdjango.backends.sqlite3.capture.triggers import Journal
     from raftdjango.backends.sqlite3.cursor import UserStatement
-    from raftdjango.client.consistency_levels import Level
-    from raftdjango.entries import WaitPolicy
+    from raftdjango.formats.entries import WaitPolicy
 
 SAVEPOINT = "raftdjango_nested"
 FOREIGN_KEY_FAILED = "FOREIGN KEY constraint failed"

@@ -25,10 +25,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import Error, connections
 
+from raftdjango.backends.node_client.own_writes import last_write_index
 from raftdjango.backends.sqlite3.replication import component_overrides, replication_of
-from raftdjango.client.own_writes import last_write_index
 from raftdjango.conf import is_shard, replicated_aliases
-from raftdjango.system_tables.schema import CHANGES, STATE
+from raftdjango.formats.system_tables.schema import CHANGES, STATE
 from raftdjango.transaction.waiting import wait_applied
 
 if TYPE_CHECKING:

@@ -33,7 +33,7 @@ the site. Such a text should name its node, because "this machine" may not be th
 Finished texts are never rewritten, because they may quote the user's data or come from a node of
 another release. Don't use this module for a text that nodes compare, such as an apply result.
 
-`tests/raftdjango/messages/test_advised_commands.py` finds every call, and passes each spelling to
+`tests/raftdjango/utils/test_advised_commands.py` finds every call, and passes each spelling to
 the real parser. Write the task and the names of options as literals, so that it can check them.
 """
 

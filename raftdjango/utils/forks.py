@@ -8,7 +8,7 @@ time, so every lock that a child can reach needs one of these protections:
 * `fork_barrier()` delays the fork until a background thread has finished a step.
 * `backends/sqlite3/forking.py` discards the child's database connections, including their locks.
 
-`tests/raftdjango/fileio/test_forks.py` requires an explanation for each lock that uses neither
+`tests/raftdjango/utils/test_forks.py` requires an explanation for each lock that uses neither
 of the first two protections.
 """
 

@@ -12,7 +12,7 @@ import os
 from contextlib import suppress
 from typing import NamedTuple
 
-from raftdjango.machine import memory
+from raftdjango.utils import memory
 
 AUTO = "auto"
 # These amounts include a share of the other services and of the page cache.

@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 from functools import cache
 
-from raftdjango.machine import memory
+from raftdjango.utils import memory
 
 MIB = 1024 * 1024
 UNCHECKED_BYTES = 5 * MIB

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from asgiref.compatibility import guarantee_single_callable
 
-from raftdjango.fileio.body_budget import BodyTooLarge, BudgetedBody, body_factory
-from raftdjango.fileio.temporary import DiskFull
+from raftdjango.utils.files.body_budget import BodyTooLarge, BudgetedBody, body_factory
+from raftdjango.utils.files.temporary import DiskFull
 from raftdjango.web import full_disk
 from raftdjango.web.downloads import ASGIDownload
 from raftdjango.web.visitors import Balancers, is_https, remote_address, server_address

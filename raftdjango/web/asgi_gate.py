@@ -14,15 +14,15 @@ from asgiref.compatibility import guarantee_single_callable
 from django.conf import settings
 from django.core.handlers.base import BaseHandler
 
-from raftdjango.admission.entering import (
+from raftdjango.middleware.admission.entering import (
     EarlyAdmission,
     before_view,
     queue_timeout_s,
     record_threads,
     respond_when_admitted,
 )
-from raftdjango.admission.gate import RequestGate
-from raftdjango.admission.rejections import rejection
+from raftdjango.middleware.admission.gate import RequestGate
+from raftdjango.middleware.admission.rejections import rejection
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any
 import uvicorn
 from django.utils.module_loading import import_string
 
-from raftdjango.admission.slots import SWITCH_INTERVAL_S
-from raftdjango.machine.allocator import freeze_heap, use_one_arena
-from raftdjango.machine.sizing import AUTO, PROCESSES_MAX, local_size
+from raftdjango.middleware.admission.slots import SWITCH_INTERVAL_S
 from raftdjango.settings import minimums
+from raftdjango.utils.allocator import freeze_heap, use_one_arena
+from raftdjango.utils.sizing import AUTO, PROCESSES_MAX, local_size
 from raftdjango.web.asgi import ProxiedApplication
 from raftdjango.web.asgi_gate import GatedApplication
 from raftdjango.web.preloading import restarting_at_first_thread

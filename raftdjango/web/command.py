@@ -9,8 +9,8 @@ from pathlib import Path
 
 from django.conf import settings
 
-from raftdjango.machine.sizing import AUTO, PROCESSES_MAX
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.sizing import AUTO, PROCESSES_MAX
 
 ASGI_MODULE = "raftdjango.web.asgi_server"
 WSGI_MODULE = "raftdjango.web.wsgi_server"

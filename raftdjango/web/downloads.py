@@ -19,7 +19,7 @@ import logging
 import time
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.fileio.temporary import RawTemporaryFile, upload_directory
+from raftdjango.utils.files.temporary import RawTemporaryFile, upload_directory
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator

@@ -16,12 +16,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
-from raftdjango.admission.lanes import Kind
-from raftdjango.admission.rejections import rejection, report_rejection
 from raftdjango.consistency.cluster_page import PATH_SUFFIX
+from raftdjango.middleware.admission.lanes import Kind
+from raftdjango.middleware.admission.rejections import rejection, report_rejection
 
 if TYPE_CHECKING:
-    from raftdjango.admission.gate import RequestGate
+    from raftdjango.middleware.admission.gate import RequestGate
 
 REQUEST_BYTES_MAX = 64 * 1024
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from raftdjango.fileio.body_budget import BodyBudget
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.files.body_budget import BodyBudget
 
 logger = logging.getLogger(__name__)
 

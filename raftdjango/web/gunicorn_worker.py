@@ -24,10 +24,10 @@ from typing import TYPE_CHECKING, Any
 
 from gunicorn.workers.sync import SyncWorker
 
-from raftdjango.admission.entering import queue_timeout_s
-from raftdjango.admission.gate import RequestGate
-from raftdjango.admission.slots import SWITCH_INTERVAL_S
-from raftdjango.machine.allocator import PeriodicRelease, use_one_arena
+from raftdjango.middleware.admission.entering import queue_timeout_s
+from raftdjango.middleware.admission.gate import RequestGate
+from raftdjango.middleware.admission.slots import SWITCH_INTERVAL_S
+from raftdjango.utils.allocator import PeriodicRelease, use_one_arena
 from raftdjango.web.early_rejection import reject_early
 from raftdjango.web.threads import ThreadPool
 from raftdjango.web.visitors import is_abandoned

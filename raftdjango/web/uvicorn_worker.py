@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import uvicorn
 
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
-from raftdjango.machine.allocator import PeriodicRelease
+from raftdjango.utils.allocator import PeriodicRelease
 from raftdjango.web.asgi_gate import ADMITTED_KEY
 from raftdjango.web.visitors import is_abandoned
 

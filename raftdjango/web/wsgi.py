@@ -12,12 +12,12 @@ from typing import IO, TYPE_CHECKING
 
 from django.core.handlers.wsgi import get_path_info
 
-from raftdjango.admission.entering import admit
-from raftdjango.admission.gate import Overloaded
-from raftdjango.admission.rejections import rejection
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
-from raftdjango.fileio.body_budget import MEMORY_BYTES, BodyTooLarge, BudgetedBody
-from raftdjango.fileio.temporary import DiskFull
+from raftdjango.middleware.admission.entering import admit
+from raftdjango.middleware.admission.gate import Overloaded
+from raftdjango.middleware.admission.rejections import rejection
+from raftdjango.utils.files.body_budget import MEMORY_BYTES, BodyTooLarge, BudgetedBody
+from raftdjango.utils.files.temporary import DiskFull
 from raftdjango.web import full_disk
 from raftdjango.web.downloads import CHUNK_BYTES, WSGIDownload
 from raftdjango.web.visitors import Balancers, has_left, is_https, remote_address, server_address
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-    from raftdjango.admission.gate import RequestGate
+    from raftdjango.middleware.admission.gate import RequestGate
 
 
 class IncompleteRequest(Exception):

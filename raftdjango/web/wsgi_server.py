@@ -11,8 +11,8 @@ import sys
 import gunicorn
 from gunicorn.app.wsgiapp import WSGIApplication
 
-from raftdjango.machine.allocator import freeze_heap
-from raftdjango.machine.sizing import PROCESSES_MAX, local_size
+from raftdjango.utils.allocator import freeze_heap
+from raftdjango.utils.sizing import PROCESSES_MAX, local_size
 from raftdjango.web.preloading import restarting_at_first_thread
 from raftdjango.web.quick_exit import exit_if_safe
 

@@ -26,9 +26,9 @@ from raftdjango.exceptions import (
     ReplicationError,
     TransactionConflict,
 )
+from raftdjango.formats.wire.commit_token import CommitToken
 from raftdjango.testing.faults import inject, unavailable, uncertain
 from raftdjango.transaction import resolve
-from raftdjango.wire.commit_token import CommitToken
 from tests import ROOT
 from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Tag

@@ -89,7 +89,7 @@ SHARED = {
     "raftdjango.hosting.deploy.remote.layout": ("raftdjango.settings.data_paths",),
     "raftdjango.hosting.deploy.remote.paths": ("raftdjango.",),
     "raftdjango.hosting.deploy.remote.site": ("raftdjango.ops.health.",),
-    "raftdjango.management.migration_lease": (
+    "raftdjango.integration.migration_lease": (
         "raftdjango.hosting.cutover.",
         "raftdjango.hosting.container.",
     ),
@@ -114,7 +114,7 @@ RAFTNODE_PARTS = {"api", "archive", "node"}
 MAY_IMPORT_THE_RAFTNODE = (
     "raftdjango.admin.",  # The package itself is imported at startup, but its modules are not.
     "raftdjango.api",
-    "raftdjango.archive",
+    "raftdjango.formats.archive",
     "raftdjango.cli.",
     "raftdjango.hosting.",
     "raftdjango.management.commands.raft",

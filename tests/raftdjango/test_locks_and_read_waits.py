@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from django.db import connection, connections
 
-from raftdjango.client import work
+from raftdjango.backends.node_client import work
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.integration.migration_lease import current_holder
 from raftdjango.locks import HeldLock, lock
-from raftdjango.management.migration_lease import current_holder
 from raftdjango.models import JobRun, LockPlace
 from raftdjango.ops.cron.jobs import Job, JobNotRun
 from tests.support.backend.consistency_support import clock, node

@@ -13,12 +13,12 @@ from django.db.models import F
 
 from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.exceptions import ClusterUnavailable, LockLost, TransactionConflict
+from raftdjango.formats.system_tables.cache import CACHE_TABLES
 from raftdjango.locks import HeldLock, lock
 from raftdjango.models import LockPlace
 from raftdjango.ops.cron.jobs import Job
 from raftdjango.storage import ReplicatedStorage
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
-from raftdjango.system_tables.cache import CACHE_TABLES
 from raftdjango.testing.faults import conflict, inject, unavailable
 from raftdjango.transaction import atomic_retry, transaction_mode
 from tests.support.backend.block_support import overtaken

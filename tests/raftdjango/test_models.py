@@ -12,7 +12,6 @@ from django.test import TestCase
 from django.test.utils import isolate_apps
 from django.utils.functional import SimpleLazyObject
 
-from raftdjango.applier import Applier, open_database
 from raftdjango.models import (
     Change,
     Key,
@@ -24,6 +23,7 @@ from raftdjango.models import (
     State,
     SystemTableModel,
 )
+from raftdjango.node.applier import Applier, open_database
 from raftdjango.routers import ReplicatedRouter
 
 SYSTEM_MODELS: list[type[SystemTableModel]] = [State, Outcome, Member, Key, Lock, Change]
@@ -83,7 +83,7 @@ class TestRouter:
 
     @pytest.fixture
     def shop(self) -> Any:
-        with isolate_apps("tests.raftdjango.checks"):
+        with isolate_apps("tests.raftdjango.integration.checks"):
 
             class Customer(models.Model):
                 class Meta:

@@ -14,7 +14,7 @@ from django.core.files.base import ContentFile
 from django.core.management import CommandError, call_command
 from django.db.models.signals import post_migrate
 
-from raftdjango.client.consistency_scopes import active_scope
+from raftdjango.backends.node_client.consistency_scopes import active_scope
 from raftdjango.conf import RESERVED_FOR
 from raftdjango.consistency import at_least, last_write
 from raftdjango.models import NamedLock

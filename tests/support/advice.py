@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 import pytest
 
-from raftdjango.messages import advice
 from raftdjango.node.problems import ProblemKind
+from raftdjango.utils import advice
 from tests.support.waiting import wait_until, wait_while
 
 TESTS: dict[ProblemKind, Callable[..., None]] = {}

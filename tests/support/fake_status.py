@@ -7,12 +7,12 @@ from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
-from raftdjango.client.interface import unavailable_error
+from raftdjango.backends.node_client.interface import unavailable_error
+from raftdjango.formats.wire.status import MemberState, unreported_row
 from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, evaluate_condition
 from raftdjango.node.status.summary import down_health, summarize
 from raftdjango.ops.health import status as status_module
-from raftdjango.wire.status import MemberState, unreported_row
 
 LEADER_STATUS: dict[str, Any] = {
     "node": "n1",

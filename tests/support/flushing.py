@@ -18,11 +18,11 @@ from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.test import TransactionTestCase
 
-from raftdjango.sql import schema
-from raftdjango.sql.quoting import quote
+from raftdjango.formats.sql import schema
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.system_tables.schema import KEY
+from raftdjango.formats.system_tables.transient import existing_transient_tables
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
-from raftdjango.system_tables.schema import KEY
-from raftdjango.system_tables.transient import existing_transient_tables
 from raftdjango.testing.cluster import InProcessCluster
 
 if TYPE_CHECKING:

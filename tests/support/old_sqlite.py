@@ -74,7 +74,7 @@ EXCLUDED = {
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    from raftdjango.checks.databases import SQLITE_VERSION_MIN
+    from raftdjango.integration.checks.databases import SQLITE_VERSION_MIN
 
     assert sqlite3.sqlite_version_info[:2] == SQLITE_VERSION_MIN, (
         f"this is {sqlite3.sqlite_version}"

@@ -90,11 +90,13 @@ def names_in(wheel: Path) -> set[str]:
 
 
 def pages_in(wheel: Path) -> set[str]:
-    return {name for name in names_in(wheel) if name.startswith("raftdjango/manual/docs/")}
+    return {name for name in names_in(wheel) if name.startswith("raftdjango/utils/manual/docs/")}
 
 
 def test_built_and_vendored_wheels_have_the_whole_manual(dist: Path, tmp_path: Path) -> None:
-    pages = {f"raftdjango/manual/{path.relative_to(ROOT)}" for path in ROOT.glob("docs/**/*.md")}
+    pages = {
+        f"raftdjango/utils/manual/{path.relative_to(ROOT)}" for path in ROOT.glob("docs/**/*.md")
+    }
     RAFTDJANGO.write(tmp_path)
     assert pages_in(dist / WHEEL) == pages_in(tmp_path / RAFTDJANGO.path) == pages
 

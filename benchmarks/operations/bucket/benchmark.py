@@ -14,7 +14,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import shutil
 import tempfile
 import time
 from collections import Counter, defaultdict
@@ -28,7 +27,7 @@ from benchmarks.operations.bucket import simulated_days
 from benchmarks.operations.bucket.meter import Meter, Request
 from benchmarks.operations.bucket.simulated_days import DAY, FINISHED_RUNS, REQUESTED_RUNS
 from tests.support.archive.s3 import S3Server
-from tests.support.harness import ROOT, STEADY, Cluster, releases
+from tests.support.harness import STEADY, Cluster, releases
 from tests.support.waiting import wait_until
 
 PACKAGE = "benchmarks.operations.bucket"
@@ -46,7 +45,7 @@ def create_cluster(directory: Path, size: int, release: str | None) -> Cluster:
         (root := directory / "release").mkdir()
         releases.unpack(release, root)
         package = PACKAGE.replace(".", "/")
-        shutil.copytree(ROOT / package, root / package, dirs_exist_ok=True)
+        releases.add_current_tests(root, package)
         cluster.roots = dict.fromkeys(cluster.names, root)
     return cluster
 

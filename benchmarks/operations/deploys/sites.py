@@ -9,7 +9,7 @@ import shutil
 import requests
 
 from benchmarks.common.headers import NAVIGATION
-from raftdjango.wire.releases import OLDEST_SUPPORTED
+from raftdjango.formats.wire.releases import OLDEST_SUPPORTED
 from tests.system.hosts import image, network, shop
 from tests.system.hosts.clients import Clients
 from tests.system.hosts.command import Result

@@ -15,8 +15,8 @@ from django.urls import path
 from django.utils import timezone
 
 from benchmarks.project.models import Entry, Item
-from raftdjango.client.origins import originating
-from raftdjango.entries.origins import OriginKind
+from raftdjango.backends.node_client.origins import originating
+from raftdjango.formats.entries.origins import OriginKind
 
 MISTAKEN_ROWS = 64
 

@@ -14,11 +14,11 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from raftdjango.formats.sql.schema import fold_case
 from raftdjango.ops.history.listing import Order, Query, list_changes
 from raftdjango.ops.history.naming import TableNames, describe_origin, user_key, user_names
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.ops.history.window import archived_aliases
-from raftdjango.sql.schema import fold_case
 
 if TYPE_CHECKING:
     from collections.abc import Collection

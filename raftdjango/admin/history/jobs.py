@@ -29,19 +29,19 @@ from django.db import connections
 from django.db.models import Q
 from django.utils import timezone
 
-from raftdjango.client.origins import originating
-from raftdjango.entries.origins import OriginKind
+from raftdjango.backends.node_client.origins import originating
 from raftdjango.exceptions import LockNotAcquired
-from raftdjango.fileio.forks import PerProcess
+from raftdjango.formats.entries.origins import OriginKind
 from raftdjango.locks import LEASE_S, lock, lock_database_alias
 from raftdjango.models import UndoJob
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from django.db.models import QuerySet
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
     Work = Callable[["Job"], None]
 

@@ -17,14 +17,14 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.admin.history.changelist import describe_visible_part, to_datetime
-from raftdjango.messages.wording import format_duration
+from raftdjango.formats.sql.schema import fold_case
 from raftdjango.ops.history.changes import Change, ChangeId, ChangeKind, TableCount
 from raftdjango.ops.history.naming import TableNames, user_names
 from raftdjango.ops.undo.conflicts import blocking_change, describe_conflict
 from raftdjango.ops.undo.display import LONG_CHANGE_S
 from raftdjango.ops.undo.rows import Action, Conflict, Counts, Reason, RowId
-from raftdjango.sql.schema import fold_case
 from raftdjango.storage.tables import FILE_TABLE
+from raftdjango.utils.wording import format_duration
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

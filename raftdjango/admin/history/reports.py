@@ -21,8 +21,8 @@ from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext
 
 from raftdjango.admin.history.jobs import Stage
-from raftdjango.archive import ArchiveError
 from raftdjango.conf import get_settings
+from raftdjango.formats.archive import ArchiveError
 from raftdjango.models import History
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.history.changes import ChangeId

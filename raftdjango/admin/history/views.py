@@ -22,8 +22,8 @@ from raftdjango.admin.history.access import Access
 from raftdjango.admin.history.changelist import list_context
 from raftdjango.admin.history.jobs import RUNNING, Busy, Job, Stage
 from raftdjango.admin.history.preview import Preview, result_context
-from raftdjango.archive import ArchiveError
 from raftdjango.conf import get_settings, replicated_aliases
+from raftdjango.formats.archive import ArchiveError
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.history.changes import ChangeId
 from raftdjango.ops.history.missing_archive import describe_missing_archive

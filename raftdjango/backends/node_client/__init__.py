@@ -4,8 +4,8 @@ The database backend commits through the `NodeClient` protocol in `interface.py`
 `socket.py` implements that protocol over a Unix socket.
 """
 
-from raftdjango.client.ids import proposal_ids
-from raftdjango.client.interface import INTERRUPTED, LockedOut, NodeClient, Outcome
+from raftdjango.backends.node_client.ids import proposal_ids
+from raftdjango.backends.node_client.interface import INTERRUPTED, LockedOut, NodeClient, Outcome
 
 __all__ = [
     "INTERRUPTED",

@@ -1,7 +1,8 @@
 """Identifies the running view, task or command, for the admin's report of slow writes.
 
 Caller names never contain user data: a view is identified by its route, and a command by its name
-without arguments. `patches/callers.py` records the current request or command in `current_caller`.
+without arguments. `integration/patches/callers.py` records the current request or command in
+`current_caller`.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from django.core.exceptions import ImproperlyConfigured
 
-from raftdjango.client.consistency_levels import Level, parse_level
+from raftdjango.backends.node_client.consistency_levels import Level, parse_level
 from raftdjango.conf import get_settings
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ import time
 from contextlib import closing, suppress
 from typing import NamedTuple
 
-from raftdjango.client import outages
-from raftdjango.client.event_loops import in_event_loop
-from raftdjango.client.socket import SocketClient
+from raftdjango.backends.node_client import outages
+from raftdjango.backends.node_client.event_loops import in_event_loop
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.conf import is_shard
 from raftdjango.exceptions import ClusterUnavailable
 

@@ -9,9 +9,9 @@ import zlib
 
 from django.conf import settings
 
-from raftdjango.client import origins
+from raftdjango.backends.node_client import origins
 from raftdjango.conf import get_settings
-from raftdjango.fileio.forks import PerProcess
+from raftdjango.utils.forks import PerProcess
 
 MACHINE_HASH_SLICE = slice(8, 12)
 """The bytes of a proposal id that identify the machine."""

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
-from raftdjango.entries.immutable import immutable
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
+from raftdjango.formats.entries.immutable import immutable
+from raftdjango.formats.wire.legacy_texts import NOTHING_WRITTEN
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftdjango.entries import ApplyResult
-    from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
-    from raftdjango.wire.commit_token import CommitToken
-    from raftdjango.wire.status import Status
+    from raftdjango.formats.entries import ApplyResult
+    from raftdjango.formats.wire.application_pb2 import LockEvent, LockRequest, LockState
+    from raftdjango.formats.wire.commit_token import CommitToken
+    from raftdjango.formats.wire.status import Status
 
 INTERRUPTED = (
     "A signal handler used the database connection while the connection was waiting for the "
@@ -117,7 +117,7 @@ class NodeClient(Protocol):
         """
 
     def lock(self, request: LockRequest, *, timeout_s: float) -> LockState:
-        """Request row locks or the write lock, as described in `wire/application.proto`.
+        """Request row locks or the write lock, as described in `formats/wire/application.proto`.
 
         Raise `ClusterUnavailable` if the raftnode does not respond in time or is rejecting writes.
         """

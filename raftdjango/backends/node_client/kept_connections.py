@@ -23,11 +23,11 @@ import sqlite3
 from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.client.local_database import connect_read_only
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
-from raftdjango.data_dir import layout
-from raftdjango.system_tables.errors import EnvironmentFault
-from raftdjango.system_tables.schema import read_state
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.system_tables.errors import EnvironmentFault
+from raftdjango.formats.system_tables.schema import read_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

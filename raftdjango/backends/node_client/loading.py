@@ -12,7 +12,7 @@ from traceback import walk_stack
 
 from django.apps import apps
 
-from raftdjango.client.callers import current_caller
+from raftdjango.backends.node_client.callers import current_caller
 from raftdjango.conf import DEPLOYING_VARIABLE, OPERATOR_COMMANDS
 
 LOCAL_COMMANDS = ("check", "collectstatic", "makemigrations")

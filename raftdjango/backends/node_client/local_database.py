@@ -18,19 +18,23 @@ from raftdjango.conf import (
     lists_several_nodes,
     raw_settings,
 )
-from raftdjango.data_dir.database_marker import is_database_recorded
-from raftdjango.data_dir.errors import RESET_ADVICE
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.fileio.forks import innermost_barrier
-from raftdjango.messages.advice import adopt_command, instruction
-from raftdjango.system_tables.schema import project_tables_and_views, read_state, stored_outcome
-from raftdjango.system_tables.site_tables import has_site_tables
+from raftdjango.formats.data_dir.database_marker import is_database_recorded
+from raftdjango.formats.data_dir.errors import RESET_ADVICE
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.formats.system_tables.schema import (
+    project_tables_and_views,
+    read_state,
+    stored_outcome,
+)
+from raftdjango.formats.system_tables.site_tables import has_site_tables
+from raftdjango.utils.advice import adopt_command, instruction
+from raftdjango.utils.forks import innermost_barrier
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.entries import ApplyResult
-    from raftdjango.system_tables.schema import AppliedState
+    from raftdjango.formats.entries import ApplyResult
+    from raftdjango.formats.system_tables.schema import AppliedState
 
 
 def connect_read_only(path: Path, *, check_same_thread: bool = True) -> sqlite3.Connection:

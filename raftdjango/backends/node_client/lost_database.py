@@ -2,7 +2,7 @@
 
 If an application process connected to a lost database, SQLite would create an empty file without
 any tables. To detect this case, the raftnode records which file has held the cluster's data. See
-`data_dir/database_marker.py`.
+`formats/data_dir/database_marker.py`.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from raftdjango.client.local_database import local_state
-from raftdjango.data_dir.database_marker import is_database_recorded
+from raftdjango.backends.node_client.local_database import local_state
+from raftdjango.formats.data_dir.database_marker import is_database_recorded
 
 HEADER_ONLY_BYTES = 4096
 """The size of a database file that contains only a header.

@@ -7,10 +7,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.wire.lock_limits import LONG_MIGRATION_S
+from raftdjango.formats.wire.lock_limits import LONG_MIGRATION_S
 
 if TYPE_CHECKING:
-    from raftdjango.client.interface import NodeClient
+    from raftdjango.backends.node_client.interface import NodeClient
 
 POLL_INTERVAL_S = 0.1
 STATUS_TIMEOUT_S = 5.0

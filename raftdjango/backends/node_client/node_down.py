@@ -15,15 +15,15 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.client.in_raftnode import is_raftnode_main_thread
-from raftdjango.fileio.permissions import (
+from raftdjango.backends.node_client.in_raftnode import is_raftnode_main_thread
+from raftdjango.utils.files.permissions import (
     current_user_name,
     first_inaccessible,
     inaccessible_reason,
     owner_of,
 )
-from raftdjango.fileio.socket_paths import socket_address
-from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED, may_be_alive
+from raftdjango.utils.files.socket_paths import socket_address
+from raftdjango.utils.files.unix import IS_UNIX, UNIX_REQUIRED, may_be_alive
 
 if TYPE_CHECKING:
     from pathlib import Path

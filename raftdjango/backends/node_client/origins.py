@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 from django.utils.functional import LazyObject
 
-from raftdjango.client import callers
-from raftdjango.entries.origins import Assigned, Origin, OriginKind
-from raftdjango.fileio.forks import PerProcess
+from raftdjango.backends.node_client import callers
+from raftdjango.formats.entries.origins import Assigned, Origin, OriginKind
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
-from raftdjango.client import LockedOut
+from raftdjango.backends.node_client import LockedOut
 from raftdjango.exceptions import ClusterUnavailable, TransactionTooLarge
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from raftdjango.client.peer_trust import client_context
-from raftdjango.fileio.forks import PerProcess
+from raftdjango.backends.node_client.peer_trust import client_context
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings

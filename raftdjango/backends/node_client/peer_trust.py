@@ -18,9 +18,9 @@ from urllib.parse import urlsplit
 
 import certifi
 
-from raftdjango.data_dir import plain_peers
-from raftdjango.wire import certificate_names
-from raftdjango.wire.certificate_names import DEPLOY_AUTHORITY, is_issued_by, is_managed
+from raftdjango.formats.data_dir import plain_peers
+from raftdjango.formats.wire import certificate_names
+from raftdjango.formats.wire.certificate_names import DEPLOY_AUTHORITY, is_issued_by, is_managed
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings
@@ -71,7 +71,7 @@ def _may_use_public_ca(settings: Settings) -> bool:
 def _context(
     secrets: tuple[str, ...], path: str, version: object, *, trusts_deploys: bool
 ) -> ssl.SSLContext:
-    from raftdjango.wire.authority import authority_certificates
+    from raftdjango.formats.wire.authority import authority_certificates
 
     trusted = authority_certificates(secrets)
     listed = certificate_names.read_certificates(path)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
-    from raftdjango.client.stream import Stream
+    from raftdjango.backends.node_client.stream import Stream
 
 STREAMS_MAX = 8
 """Maximum number of idle connections per database in each process."""

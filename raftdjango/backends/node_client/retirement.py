@@ -15,10 +15,10 @@ import os
 import sqlite3
 from typing import TYPE_CHECKING
 
-from raftdjango.client import kept_connections
+from raftdjango.backends.node_client import kept_connections
 from raftdjango.conf import RELEASE_VARIABLE, get_settings, main_alias
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
+from raftdjango.formats.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -22,49 +22,49 @@ from typing import TYPE_CHECKING, Any
 from django.db import OperationalError
 
 from raftdjango import __version__
-from raftdjango.client import pool
-from raftdjango.client.interface import (
+from raftdjango.backends.node_client import pool
+from raftdjango.backends.node_client.interface import (
     INTERRUPTED,
     LockedOut,
     Outcome,
     failure_reason,
     unavailable_error,
 )
-from raftdjango.client.local_database import local_outcome, local_state
-from raftdjango.client.node_down import (
+from raftdjango.backends.node_client.local_database import local_outcome, local_state
+from raftdjango.backends.node_client.node_down import (
     ABSENCE_TIMEOUT_S,
     NodeAbsence,
     permanent_problem,
     permission_problem,
     unserved_database_problem,
 )
-from raftdjango.client.starter import Starter
-from raftdjango.client.stream import ConnectionLost, Stream
+from raftdjango.backends.node_client.starter import Starter
+from raftdjango.backends.node_client.stream import ConnectionLost, Stream
 from raftdjango.conf import database_path, get_settings, group_of
-from raftdjango.data_dir import layout
-from raftdjango.entries import ApplyResultKind, decode_apply_result, decode_command
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
     TransactionTooLarge,
 )
-from raftdjango.messages.advice import HERE, command, instruction
-from raftdjango.messages.wording import sentence
-from raftdjango.system_tables.schema import OUTCOME_GRACE_MS
-from raftdjango.wire import application_pb2
-from raftdjango.wire.commit_token import CommitToken
-from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
-from raftdjango.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S
-from raftdjango.wire.releases import describe_old_release, is_supported
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.entries import ApplyResultKind, decode_apply_result, decode_command
+from raftdjango.formats.system_tables.schema import OUTCOME_GRACE_MS
+from raftdjango.formats.wire import application_pb2
+from raftdjango.formats.wire.commit_token import CommitToken
+from raftdjango.formats.wire.legacy_texts import NOTHING_WRITTEN
+from raftdjango.formats.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S
+from raftdjango.formats.wire.releases import describe_old_release, is_supported
+from raftdjango.utils.advice import HERE, command, instruction
+from raftdjango.utils.wording import sentence
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
 
     from raftdjango.conf import Settings
-    from raftdjango.entries import ApplyResult
-    from raftdjango.system_tables.schema import AppliedState
-    from raftdjango.wire.status import Status
+    from raftdjango.formats.entries import ApplyResult
+    from raftdjango.formats.system_tables.schema import AppliedState
+    from raftdjango.formats.wire.status import Status
 
 PROTOCOL_VERSION = 1
 RECONNECT_DELAY_S_MIN = 0.01

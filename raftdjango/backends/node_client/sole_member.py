@@ -14,10 +14,10 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.data_dir.boot_marker import must_reapply_log
-from raftdjango.data_dir.divergence_marker import read_marker
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.entries import member_name
+from raftdjango.formats.data_dir.boot_marker import must_reapply_log
+from raftdjango.formats.data_dir.divergence_marker import read_marker
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.formats.entries import member_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable

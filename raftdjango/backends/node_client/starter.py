@@ -20,10 +20,10 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.client.in_raftnode import is_raftnode_main_thread
-from raftdjango.client.interface import unavailable_error
-from raftdjango.client.local_database import adoption_instructions
-from raftdjango.client.lost_database import has_lost_data, is_nearly_empty
+from raftdjango.backends.node_client.in_raftnode import is_raftnode_main_thread
+from raftdjango.backends.node_client.interface import unavailable_error
+from raftdjango.backends.node_client.local_database import adoption_instructions
+from raftdjango.backends.node_client.lost_database import has_lost_data, is_nearly_empty
 from raftdjango.conf import (
     configured_path,
     database_directory_problem,
@@ -32,9 +32,10 @@ from raftdjango.conf import (
     raw_settings,
     replicated_aliases,
 )
-from raftdjango.data_dir import layout, on_demand_users
-from raftdjango.data_dir.boot_marker import must_reapply_log
-from raftdjango.data_dir.on_demand_files import (
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.data_dir import layout, on_demand_users
+from raftdjango.formats.data_dir.boot_marker import must_reapply_log
+from raftdjango.formats.data_dir.on_demand_files import (
     POLL_INTERVAL_S,
     FileLock,
     OnDemandReport,
@@ -43,11 +44,10 @@ from raftdjango.data_dir.on_demand_files import (
     read_report,
     write_report,
 )
-from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.fileio import durable, unsynced
-from raftdjango.fileio.permissions import current_user_name, owner_of
-from raftdjango.fileio.unix import IS_UNIX
-from raftdjango.messages.advice import HERE, command
+from raftdjango.utils.advice import HERE, command
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.files.permissions import current_user_name, owner_of
+from raftdjango.utils.files.unix import IS_UNIX
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings

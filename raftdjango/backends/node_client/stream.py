@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.fileio.socket_paths import socket_address
-from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
-from raftdjango.wire import application_pb2
+from raftdjango.formats.wire import application_pb2
+from raftdjango.utils.files.socket_paths import socket_address
+from raftdjango.utils.files.unix import IS_UNIX, UNIX_REQUIRED
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -1,7 +1,7 @@
 """Tells the web server when the current request is waiting for the cluster.
 
 The server uses this to run other views in the meantime, and to notice overload (see
-`admission/gate.py`). Outside a request, the notifications have no effect.
+`middleware/admission/gate.py`). Outside a request, the notifications have no effect.
 """
 
 from __future__ import annotations

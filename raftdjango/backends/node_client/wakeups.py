@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError
 
 from raftdjango import __version__
-from raftdjango.client.socket import PROTOCOL_VERSION
-from raftdjango.client.stream import HEADER_BYTES, RECEIVE_BYTES, ConnectionLost
-from raftdjango.fileio.socket_paths import socket_address
-from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
-from raftdjango.wire.application_pb2 import Hello, Request, Response, WaitForChanges
+from raftdjango.backends.node_client.socket import PROTOCOL_VERSION
+from raftdjango.backends.node_client.stream import HEADER_BYTES, RECEIVE_BYTES, ConnectionLost
+from raftdjango.formats.wire.application_pb2 import Hello, Request, Response, WaitForChanges
+from raftdjango.utils.files.socket_paths import socket_address
+from raftdjango.utils.files.unix import IS_UNIX, UNIX_REQUIRED
 
 if TYPE_CHECKING:
     from pathlib import Path

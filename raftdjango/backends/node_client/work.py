@@ -26,12 +26,12 @@ from contextlib import contextmanager
 from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.client.event_loops import in_event_loop
+from raftdjango.backends.node_client.event_loops import in_event_loop
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.client.early_proofs import EarlyProofs
+    from raftdjango.backends.node_client.early_proofs import EarlyProofs
 
 BLOCKED_S_MIN = 0.001
 """No service can receive a call and commit a write in less time than this."""

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING
 
 from django.db import DatabaseError
 
-from raftdjango.client import kept_connections, retirement
-from raftdjango.client.peer_probes import PeerProbes
-from raftdjango.client.socket import SocketClient
+from raftdjango.backends.node_client import kept_connections, retirement
+from raftdjango.backends.node_client.peer_probes import PeerProbes
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.conf import PAUSE_SIGNAL_VARIABLE, get_settings, main_alias
-from raftdjango.fileio.forks import fork_barrier
+from raftdjango.utils.forks import fork_barrier
 
 if TYPE_CHECKING:
     from collections.abc import Callable

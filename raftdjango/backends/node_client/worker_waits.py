@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
-from raftdjango.client.loading import is_loading
+from raftdjango.backends.node_client.loading import is_loading
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,7 +11,7 @@ from raftdjango.backends.sqlite3 import base
 from raftdjango.backends.sqlite3.cursor import BlindResult
 from raftdjango.backends.sqlite3.iterator import SpillingCursor
 from raftdjango.backends.sqlite3.replication import component_overrides
-from raftdjango.sql.classify import SAVEPOINT_KINDS, WRITE_KINDS, StatementKind
+from raftdjango.formats.sql.classify import SAVEPOINT_KINDS, WRITE_KINDS, StatementKind
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.cursor import ReplicatedCursor, UserStatement

@@ -15,7 +15,7 @@ from raftdjango.backends.sqlite3.replication import Replication, replication_of
 from raftdjango.backends.sqlite3.transaction import Transaction
 from raftdjango.conf import FOLLOWS
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import WRITE_KINDS
+from raftdjango.formats.sql.classify import WRITE_KINDS
 
 if TYPE_CHECKING:
     from typing import Never

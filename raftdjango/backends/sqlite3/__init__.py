@@ -80,7 +80,7 @@ operations.py         `DatabaseOperations`, and the batches of `bulk_create()`
 schema.py             the schema editor
 """
 
-from raftdjango.sql.driver import check_standard_driver
+from raftdjango.formats.sql.driver import check_standard_driver
 
-# The `raftdjango` command may have imported `raftdjango.sql` before the project's settings.
+# The `raftdjango` command may have imported `raftdjango.formats.sql` before the project's settings.
 check_standard_driver()

@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING
 
 from django.db import IntegrityError, OperationalError
 
-from raftdjango.entries import ApplyResult, ApplyResultKind
-from raftdjango.entries.chosen_keys import with_advice
 from raftdjango.exceptions import (
     ClusterUnavailable,
     ConstraintConflict,
     MigrationLockLost,
     TransactionConflict,
 )
-from raftdjango.sql.row_names import row_name
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind
+from raftdjango.formats.entries.chosen_keys import with_advice
+from raftdjango.formats.sql.row_names import row_name
 
 if TYPE_CHECKING:
-    from raftdjango.client import Outcome
+    from raftdjango.backends.node_client import Outcome
 
 RETRY_ADVICE = (
     "Nothing was written. Retry the transaction, unless that would repeat a side effect such as a "

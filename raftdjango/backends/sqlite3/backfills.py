@@ -11,13 +11,13 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.sql.pinning import PINNED_FUNCTIONS, nondeterminism_reason
-from raftdjango.sql.tokenizer import NO_TOKEN, TokenKind, functions_and_collations, tokenize
+from raftdjango.formats.sql.pinning import PINNED_FUNCTIONS, nondeterminism_reason
+from raftdjango.formats.sql.tokenizer import NO_TOKEN, TokenKind, functions_and_collations, tokenize
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
-    from raftdjango.sql.tokenizer import Token
+    from raftdjango.formats.sql.tokenizer import Token
 
 ROWS_MIN = 10_000
 """Minimum number of rows for a statement to count as a backfill. Smaller changes are captured."""

@@ -48,7 +48,7 @@ from raftdjango.backends.sqlite3.reuse import ProxyCursor, ReusableConnection, i
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
 from raftdjango.backends.sqlite3.transaction_state import Phase
 from raftdjango.conf import database_directory_problem
-from raftdjango.sql.classify import StatementKind, classify
+from raftdjango.formats.sql.classify import StatementKind, classify
 
 
 class _EnsureConnection:

@@ -17,11 +17,11 @@ from django.core.management.base import CommandError
 from django.db import Error, ProgrammingError
 from django.db.backends.sqlite3 import client
 
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.backends.sqlite3 import modes
-from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.sql.classify import WRITE_KINDS, ParsedStatement, StatementKind, parse
-from raftdjango.sql.tokenizer import tokenize
+from raftdjango.formats.sql.classify import WRITE_KINDS, ParsedStatement, StatementKind, parse
+from raftdjango.formats.sql.tokenizer import tokenize
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

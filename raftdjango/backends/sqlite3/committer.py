@@ -12,6 +12,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from raftdjango.backends.node_client import LockedOut
 from raftdjango.backends.sqlite3 import footprint, large_inserts, row_requests, space_check
 from raftdjango.backends.sqlite3.apply_errors import (
     GENERIC_CONFLICT_MESSAGE,
@@ -20,23 +21,22 @@ from raftdjango.backends.sqlite3.apply_errors import (
 )
 from raftdjango.backends.sqlite3.capture.packing import translating_memory_errors
 from raftdjango.backends.sqlite3.modes import Mode
-from raftdjango.client import LockedOut
 from raftdjango.conf import get_settings
-from raftdjango.entries import ApplyResultKind, ChangeWhere, Reads, WriteSet
 from raftdjango.exceptions import TransactionConflict
-from raftdjango.machine.allocator import release_free_memory
-from raftdjango.sql.explain import ANY_TABLE
-from raftdjango.wire.application_pb2 import LockEvent
+from raftdjango.formats.entries import ApplyResultKind, ChangeWhere, Reads, WriteSet
+from raftdjango.formats.sql.explain import ANY_TABLE
+from raftdjango.formats.wire.application_pb2 import LockEvent
+from raftdjango.utils.allocator import release_free_memory
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from raftdjango.backends.node_client import Outcome
     from raftdjango.backends.sqlite3.capture.triggers import Journal
     from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.backends.sqlite3.executor import Executor
-    from raftdjango.client import Outcome
-    from raftdjango.entries import Operation
+    from raftdjango.formats.entries import Operation
 
 ATTEMPTS_MAX = 50
 """Maximum number of commit attempts for a transaction that keeps losing the write lock."""

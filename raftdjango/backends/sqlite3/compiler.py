@@ -26,7 +26,7 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.row_locks import SQLCompiler
 from raftdjango.backends.sqlite3.shard_limits import check_insert, check_update
 from raftdjango.conf import is_shard
-from raftdjango.sql.values import evaluate
+from raftdjango.formats.sql.values import evaluate
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

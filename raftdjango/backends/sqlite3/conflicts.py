@@ -8,15 +8,15 @@ from raftdjango.backends.sqlite3.apply_errors import RETRY_ADVICE
 from raftdjango.backends.sqlite3.modes import DEFERRED, IMMEDIATE, keep_lock_applies
 from raftdjango.backends.sqlite3.transaction_state import VoluntaryYield
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
-from raftdjango.sql.row_names import row_name
-from raftdjango.wire.application_pb2 import LockEvent
+from raftdjango.formats.sql.row_names import row_name
+from raftdjango.formats.wire.application_pb2 import LockEvent
 
 if TYPE_CHECKING:
     import sqlite3
 
     from raftdjango.backends.sqlite3.history import StatementResult
     from raftdjango.backends.sqlite3.transaction_state import TransactionState
-    from raftdjango.entries import LockedRow, Row
+    from raftdjango.formats.entries import LockedRow, Row
 
 NONDETERMINISTIC_MESSAGE = (
     "This transaction had to be replayed, but one of its statements returns a different result "

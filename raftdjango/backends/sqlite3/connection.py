@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from raftdjango.backends.sqlite3.last_write import LastWrite
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import StatementKind, classify
-from raftdjango.sql.pinning import PINNED_FUNCTIONS
-from raftdjango.sql.schema import objects_of
-from raftdjango.sql.tokenizer import TokenKind, functions_and_collations, has_keyword
+from raftdjango.formats.sql.classify import StatementKind, classify
+from raftdjango.formats.sql.pinning import PINNED_FUNCTIONS
+from raftdjango.formats.sql.schema import objects_of
+from raftdjango.formats.sql.tokenizer import TokenKind, functions_and_collations, has_keyword
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

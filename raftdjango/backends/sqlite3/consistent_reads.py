@@ -12,21 +12,21 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.client.consistency_scopes import active_scope
+from raftdjango.backends.node_client.consistency_scopes import active_scope
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.messages.wording import sentence
-from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
+from raftdjango.formats.wire.legacy_texts import NOTHING_WRITTEN
+from raftdjango.utils.wording import sentence
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Never
 
+    from raftdjango.backends.node_client.consistency_levels import Level
     from raftdjango.backends.sqlite3.database_file import DatabaseFile
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.backends.sqlite3.proposer import Proposer
-    from raftdjango.client.consistency_levels import Level
 
 # Bounds of the exponential backoff for a read that waits for a future log index.
 RETRY_DELAY_S_MIN = 0.002

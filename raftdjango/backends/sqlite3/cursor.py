@@ -18,7 +18,7 @@ from raftdjango.backends.sqlite3.history import HistoryStep, ResultDigest, State
 from raftdjango.backends.sqlite3.last_write import UNKNOWN
 from raftdjango.backends.sqlite3.parameters import copy_param_sets, copy_params
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import StatementKind, parse
+from raftdjango.formats.sql.classify import StatementKind, parse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.utils import DatabaseErrorWrapper
 
+from raftdjango.backends.node_client.local_database import local_state
+from raftdjango.backends.node_client.lost_database import has_lost_data, is_nearly_empty
 from raftdjango.backends.sqlite3.shard_limits import explain_missing_table
-from raftdjango.client.local_database import local_state
-from raftdjango.client.lost_database import has_lost_data, is_nearly_empty
 from raftdjango.conf import get_settings, group_of
-from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.fileio.modes import create_private
-from raftdjango.messages.advice import instruction
-from raftdjango.sql.computed_indexes import is_index_mismatch
-from raftdjango.sql.integrity import may_be_corruption
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.formats.sql.computed_indexes import is_index_mismatch
+from raftdjango.formats.sql.integrity import may_be_corruption
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files.modes import create_private
 
 if TYPE_CHECKING:
     from types import TracebackType

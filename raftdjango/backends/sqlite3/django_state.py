@@ -5,8 +5,8 @@ from __future__ import annotations
 import weakref
 from typing import TYPE_CHECKING
 
+from raftdjango.backends.node_client import own_writes
 from raftdjango.backends.sqlite3 import modes
-from raftdjango.client import own_writes
 from raftdjango.conf import get_settings
 
 if TYPE_CHECKING:

@@ -34,11 +34,11 @@ from raftdjango.backends.sqlite3.planner import Planner
 from raftdjango.backends.sqlite3.replay import replay
 from raftdjango.backends.sqlite3.row_requests import RowPurpose
 from raftdjango.backends.sqlite3.transaction_state import TransactionState
-from raftdjango.entries import WaitPolicy
 from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionTooLarge
-from raftdjango.sql.classify import SAVEPOINT_KINDS, WRITE_KINDS, StatementKind
-from raftdjango.sql.row_names import row_name
-from raftdjango.wire.application_pb2 import LockEvent
+from raftdjango.formats.entries import WaitPolicy
+from raftdjango.formats.sql.classify import SAVEPOINT_KINDS, WRITE_KINDS, StatementKind
+from raftdjango.formats.sql.row_names import row_name
+from raftdjango.formats.wire.application_pb2 import LockEvent
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -48,8 +48,8 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.planner import BlindPlan
     from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.backends.sqlite3.write_lock import WriteLock
-    from raftdjango.entries import LockedRow
     from raftdjango.exceptions import TransactionConflict
+    from raftdjango.formats.entries import LockedRow
 
 SQLITE_LOCK_TIMEOUT_S = 1.0
 """Time to wait for SQLite's own write lock before yielding the cluster's write lock."""

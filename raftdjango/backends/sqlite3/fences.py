@@ -26,11 +26,11 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from django.db import connections
 from django.db.backends.signals import connection_created
 
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.backends.sqlite3.local_transaction import LocalState
-from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, replicated_aliases
 from raftdjango.exceptions import LockLost
-from raftdjango.sql.classify import WRITE_KINDS, classify
+from raftdjango.formats.sql.classify import WRITE_KINDS, classify
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -21,13 +21,13 @@ from collections import Counter
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.entries import Delete, Update
+from raftdjango.formats.entries import Delete, Update
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
-    from raftdjango.entries import Operation
+    from raftdjango.formats.entries import Operation
 
 PAGE_OVERHEAD = 1.01
 """Allows for the headers of frames and journal records, and for the index of the log."""

@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.backends.sqlite3.local_transaction import Snapshot
 from raftdjango.backends.sqlite3.parameters import VALUE_BYTES, estimate_memory
 from raftdjango.conf import get_settings
-from raftdjango.entries import Update
-from raftdjango.entries.immutable import immutable
-from raftdjango.entries.origins import ALL_COLUMNS
-from raftdjango.entries.packed import PackedOperations
-from raftdjango.sql.classify import Assignment, StatementKind, assignment_of, parse
-from raftdjango.sql.schema import fold_case
-from raftdjango.sql.values import size_of
+from raftdjango.formats.entries import Update
+from raftdjango.formats.entries.immutable import immutable
+from raftdjango.formats.entries.origins import ALL_COLUMNS
+from raftdjango.formats.entries.packed import PackedOperations
+from raftdjango.formats.sql.classify import Assignment, StatementKind, assignment_of, parse
+from raftdjango.formats.sql.schema import fold_case
+from raftdjango.formats.sql.values import size_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from raftdjango.entries import Operation, Table
-    from raftdjango.entries.origins import Assigned
+    from raftdjango.formats.entries import Operation, Table
+    from raftdjango.formats.entries.origins import Assigned
 
 
 STEPS_MAX = 200_000

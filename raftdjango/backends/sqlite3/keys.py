@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.db import OperationalError
 
 from raftdjango.backends.sqlite3.history import HistoryStep
-from raftdjango.entries import Insert, KeyLease
+from raftdjango.formats.entries import Insert, KeyLease
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.backends.sqlite3.proposer import Proposer
-    from raftdjango.entries import Operation
+    from raftdjango.formats.entries import Operation
 
 LEASE_TIMEOUT_S = 5.0
 """Timeout for a key lease request. Proceeding without a lease is safe but may cause a conflict."""

@@ -32,18 +32,18 @@ from raftdjango.backends.sqlite3.large_changes import (
     listing_operation,
 )
 from raftdjango.backends.sqlite3.parameters import SpillBuffer, chunks_of
-from raftdjango.entries import ChangeWhere, Insert
 from raftdjango.exceptions import TransactionTooLarge
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fold_case, foreign_keys
-from raftdjango.sql.tokenizer import tokenize
-from raftdjango.sql.values import INTEGER_MIN, size_of
+from raftdjango.formats.entries import ChangeWhere, Insert
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import fold_case, foreign_keys
+from raftdjango.formats.sql.tokenizer import tokenize
+from raftdjango.formats.sql.values import INTEGER_MIN, size_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from raftdjango.entries import Operation, Table
-    from raftdjango.sql.tokenizer import Token
+    from raftdjango.formats.entries import Operation, Table
+    from raftdjango.formats.sql.tokenizer import Token
 
 EXECUTIONS_MIN = 500
 """Number of parameter sets below which dropping and recreating the triggers is not worthwhile."""

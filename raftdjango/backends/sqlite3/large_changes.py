@@ -26,20 +26,20 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import OperationalError
 
+from raftdjango.backends.node_client import INTERRUPTED
 from raftdjango.backends.sqlite3.capture.guard import CHANGED_ROWS
 from raftdjango.backends.sqlite3.capture.packing import PackingFailed, check_memory
 from raftdjango.backends.sqlite3.last_write import called_functions
 from raftdjango.backends.sqlite3.local_transaction import Interrupted
 from raftdjango.backends.sqlite3.space_check import measuring
 from raftdjango.backends.sqlite3.writes import execute_write, undoing_on_error
-from raftdjango.client import INTERRUPTED
-from raftdjango.entries import ChangeWhere
 from raftdjango.exceptions import TransactionTooLarge
-from raftdjango.machine.transaction_memory import RESERVE_BYTES
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import find_table_or_view, foreign_keys
-from raftdjango.sql.tokenizer import tokenize
-from raftdjango.sql.values import NotBindable, bound_row
+from raftdjango.formats.entries import ChangeWhere
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import find_table_or_view, foreign_keys
+from raftdjango.formats.sql.tokenizer import tokenize
+from raftdjango.formats.sql.values import NotBindable, bound_row
+from raftdjango.utils.transaction_memory import RESERVE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.backends.sqlite3.planner import Planner
     from raftdjango.backends.sqlite3.write_lock import WriteLock
-    from raftdjango.entries import Row
+    from raftdjango.formats.entries import Row
 
 JOURNAL_ROWS_MIN = 500
 """A statement is large if it adds this many journal rows after the first growth check."""

@@ -1,7 +1,7 @@
 """Replicate a large insert in chunks, so that other writes can be committed in between.
 
-Each chunk is a log entry that stages rows on every node (`applier/staging.py`). The final write-set
-references the chunks, and SQLite copies all of their rows into the table atomically. The
+Each chunk is a log entry that stages rows on every node (`node/applier/staging.py`). The final
+write-set references the chunks, and SQLite copies all of their rows into the table atomically. The
 application process then proposes deleting the staged chunks.
 
 Only a transaction that inserts rows without reading anything is replicated this way, because
@@ -19,11 +19,12 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from django.db import DatabaseError
 
+from raftdjango.backends.node_client import proposal_ids
 from raftdjango.backends.sqlite3.blind.by_key import parse_insert
 from raftdjango.backends.sqlite3.capture.triggers import RAW_TEXT
-from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
-from raftdjango.entries import (
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
+from raftdjango.formats.entries import (
     ApplyResultKind,
     Insert,
     InsertStaged,
@@ -32,13 +33,16 @@ from raftdjango.entries import (
     WriteSet,
     pack_row,
 )
-from raftdjango.entries.commands import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, STAGED_FORMAT_VERSION
-from raftdjango.entries.packed import collect_operations
-from raftdjango.entries.rows import COLUMNS_MAX, iterate_rows, unpack_rows
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
-from raftdjango.messages.advice import command
-from raftdjango.sql.classify import StatementKind
-from raftdjango.sql.values import size_of
+from raftdjango.formats.entries.commands import (
+    STAGED_BYTES_MAX,
+    STAGED_COLUMNS_MAX,
+    STAGED_FORMAT_VERSION,
+)
+from raftdjango.formats.entries.packed import collect_operations
+from raftdjango.formats.entries.rows import COLUMNS_MAX, iterate_rows, unpack_rows
+from raftdjango.formats.sql.classify import StatementKind
+from raftdjango.formats.sql.values import size_of
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -48,7 +52,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.history import HistoryStep
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.backends.sqlite3.proposer import Proposer
-    from raftdjango.entries import Operation, Row
+    from raftdjango.formats.entries import Operation, Row
 
 CHUNK_BYTES = 2 * 1024 * 1024
 """Target size of a chunk. A chunk may exceed this size by up to one row."""

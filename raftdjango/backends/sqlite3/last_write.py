@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Protocol
 
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.tokenizer import tokenize
+from raftdjango.formats.sql.tokenizer import tokenize
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

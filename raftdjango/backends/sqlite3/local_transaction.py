@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.backends import utils
 
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable
-from raftdjango.messages.advice import HERE, command
-from raftdjango.sql.explain import Explainer
+from raftdjango.formats.sql.explain import Explainer
+from raftdjango.utils.advice import HERE, command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

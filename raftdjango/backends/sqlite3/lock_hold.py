@@ -29,12 +29,12 @@ from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.idle.sampler import IdleSampler
 from raftdjango.backends.sqlite3.modes import READER_HOLD_LIMIT_S
-from raftdjango.wire.application_pb2 import LockEvent, LockState
-from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.formats.wire.application_pb2 import LockEvent, LockState
+from raftdjango.formats.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 
 if TYPE_CHECKING:
+    from raftdjango.backends.node_client import NodeClient
     from raftdjango.backends.sqlite3.write_lock import WriteLock
-    from raftdjango.client import NodeClient
 
 
 class HoldPhase(Enum):

@@ -20,11 +20,11 @@ import time
 import weakref
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from raftdjango.backends.node_client import callers
 from raftdjango.backends.sqlite3 import watchdog
-from raftdjango.client import callers
 from raftdjango.conf import get_settings, group_of
-from raftdjango.data_dir.drain_request import drain_request_age_s
-from raftdjango.fileio.forks import fork_barrier
+from raftdjango.formats.data_dir.drain_request import drain_request_age_s
+from raftdjango.utils.forks import fork_barrier
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -23,8 +23,8 @@ from raftdjango.backends.sqlite3.history import ResultDigest, StatementResult
 from raftdjango.backends.sqlite3.local_transaction import STATE_SQL, Snapshot
 from raftdjango.backends.sqlite3.parameters import copy_params
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.sql.explain import ANY_TABLE
-from raftdjango.system_tables.changes import TableChanges
+from raftdjango.formats.sql.explain import ANY_TABLE
+from raftdjango.formats.system_tables.changes import TableChanges
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

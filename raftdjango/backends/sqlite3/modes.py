@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.client.callers import current_caller
+from raftdjango.backends.node_client.callers import current_caller
 from raftdjango.conf import get_settings
 
 if TYPE_CHECKING:

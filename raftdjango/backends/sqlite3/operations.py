@@ -18,8 +18,8 @@ from raftdjango.backends.sqlite3.shard_limits import (
 )
 from raftdjango.conf import is_shard
 from raftdjango.exceptions import TransactionTooLarge
-from raftdjango.sql.json_depth import JSON_DEPTH_MAX, is_nested_too_deeply
-from raftdjango.sql.values import size_of
+from raftdjango.formats.sql.json_depth import JSON_DEPTH_MAX, is_nested_too_deeply
+from raftdjango.formats.sql.values import size_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

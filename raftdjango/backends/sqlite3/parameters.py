@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.fileio.temporary import RawTemporaryFile
-from raftdjango.sql.tokenizer import TokenKind, tokenize
-from raftdjango.sql.values import STORAGE_TYPES, adapt_row, size_of
+from raftdjango.formats.sql.tokenizer import TokenKind, tokenize
+from raftdjango.formats.sql.values import STORAGE_TYPES, adapt_row, size_of
+from raftdjango.utils.files.temporary import RawTemporaryFile
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

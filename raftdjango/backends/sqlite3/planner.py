@@ -25,18 +25,18 @@ from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.backends.sqlite3.backfills import is_backfill
 from raftdjango.backends.sqlite3.blind import by_key
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
-from raftdjango.entries import WHERE_FORMAT_VERSION, BlindUpdate
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import foreign_keys
-from raftdjango.sql.values import NotBindable, bound_row, size_of
-from raftdjango.system_tables.schema import PREFIX
+from raftdjango.formats.entries import WHERE_FORMAT_VERSION, BlindUpdate
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import foreign_keys
+from raftdjango.formats.sql.values import NotBindable, bound_row, size_of
+from raftdjango.formats.system_tables.schema import PREFIX
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.backends.sqlite3.proposer import Proposer
-    from raftdjango.entries import ChangeWhere, Operation, Row
+    from raftdjango.formats.entries import ChangeWhere, Operation, Row
 
 ALLOWED_BUILTINS = frozenset({"count", "coalesce", "ifnull", "nullif", "binary", "nocase", "rtrim"})
 """The functions and collations that a blind write may use, unless the project overrides them."""

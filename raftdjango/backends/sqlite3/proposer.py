@@ -7,24 +7,29 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftdjango.backends.node_client import LockedOut, origins, proposal_ids, retirement, waits
+from raftdjango.backends.node_client.migration_wait import wait_for_members
+from raftdjango.backends.node_client.own_writes import (
+    proposing,
+    record_commit,
+    record_write,
+    recording,
+)
 from raftdjango.backends.sqlite3 import fences
 from raftdjango.backends.sqlite3.capture.packing import check_memory, translating_memory_errors
 from raftdjango.backends.sqlite3.consistent_reads import record_sync_point
-from raftdjango.client import LockedOut, origins, proposal_ids, retirement, waits
-from raftdjango.client.migration_wait import wait_for_members
-from raftdjango.client.own_writes import proposing, record_commit, record_write, recording
 from raftdjango.conf import get_settings
-from raftdjango.entries import ApplyResultKind, Command, Reads, WriteSet, encode_command
 from raftdjango.exceptions import TransactionTooLarge
-from raftdjango.machine.transaction_memory import SENDING_COPIES, UNCHECKED_BYTES, bytes_needed
+from raftdjango.formats.entries import ApplyResultKind, Command, Reads, WriteSet, encode_command
+from raftdjango.utils.transaction_memory import SENDING_COPIES, UNCHECKED_BYTES, bytes_needed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from raftdjango.backends.node_client import NodeClient, Outcome
     from raftdjango.backends.sqlite3.django_state import DjangoState
-    from raftdjango.client import NodeClient, Outcome
-    from raftdjango.entries import ApplyResult, Body, KeyLease
-    from raftdjango.entries.origins import Assigned
+    from raftdjango.formats.entries import ApplyResult, Body, KeyLease
+    from raftdjango.formats.entries.origins import Assigned
 
 FORMAT_VERSION_TIMEOUT_S = 3.0
 """Time that a new cluster may need to determine which format version all its nodes support."""

@@ -1,8 +1,8 @@
 """Makes a connection wait for proof that its database is current, before it reads.
 
-The proof is that of `linearizable()`, for the moment that `client/work.py` determines. No message
-to the raftnode is needed if this process has completed a wait or a commit that began after that
-moment.
+The proof is that of `linearizable()`, for the moment that `backends/node_client/work.py`
+determines. No message to the raftnode is needed if this process has completed a wait or a commit
+that began after that moment.
 
 A grant of the write lock is a proof only if the raftnode says so, because a leader that has been
 replaced can still grant the lock. A transaction that needs both asks for the lock first if this
@@ -30,29 +30,33 @@ import os
 import time
 from typing import TYPE_CHECKING
 
+from raftdjango.backends.node_client import loading, outages, waits, work, worker_waits
+from raftdjango.backends.node_client.consistency_levels import PER_REQUEST
+from raftdjango.backends.node_client.consistency_scopes import (
+    active_scope,
+    has_explicit_level,
+    is_unchecked,
+)
+from raftdjango.backends.node_client.interface import failure_reason, unavailable_error
+from raftdjango.backends.node_client.lost_database import is_nearly_empty
+from raftdjango.backends.node_client.sole_member import is_sole_member
+from raftdjango.backends.node_client.starter import starter_for
 from raftdjango.backends.sqlite3.consistent_reads import record_sync_point
 from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
-from raftdjango.client import loading, outages, waits, work, worker_waits
-from raftdjango.client.consistency_levels import PER_REQUEST
-from raftdjango.client.consistency_scopes import active_scope, has_explicit_level, is_unchecked
-from raftdjango.client.interface import failure_reason, unavailable_error
-from raftdjango.client.lost_database import is_nearly_empty
-from raftdjango.client.sole_member import is_sole_member
-from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings
-from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.messages.advice import instruction
-from raftdjango.messages.wording import sentence
-from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.formats.wire.legacy_texts import NOTHING_WRITTEN
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.wording import sentence
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftdjango.backends.node_client.early_proofs import EarlyProofs
     from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.backends.sqlite3.executor import Executor
-    from raftdjango.client.early_proofs import EarlyProofs
 
 logger = logging.getLogger("raftdjango.client")
 

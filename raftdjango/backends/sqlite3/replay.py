@@ -18,19 +18,19 @@ from raftdjango.backends.sqlite3.cursor import ReplicatedCursor, UserStatement
 from raftdjango.backends.sqlite3.history import ResultDigest
 from raftdjango.backends.sqlite3.local_transaction import Interrupted
 from raftdjango.exceptions import NotReplicable, ReplicationError, TransactionConflict
-from raftdjango.sql.classify import WRITE_KINDS, StatementKind
-from raftdjango.sql.explain import ANY_TABLE
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fold_case
-from raftdjango.sql.values import STORAGE_TYPES
-from raftdjango.system_tables.changes import TableChanges
+from raftdjango.formats.sql.classify import WRITE_KINDS, StatementKind
+from raftdjango.formats.sql.explain import ANY_TABLE
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import fold_case
+from raftdjango.formats.sql.values import STORAGE_TYPES
+from raftdjango.formats.system_tables.changes import TableChanges
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from raftdjango.backends.sqlite3.history import HistoryStep, StatementHistory, StatementResult
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction, Snapshot
-    from raftdjango.entries import Row, Table
+    from raftdjango.formats.entries import Row, Table
 
 _UNKNOWN_INDEX = -1
 """A log index that precedes every write, so that all tables are treated as changed."""

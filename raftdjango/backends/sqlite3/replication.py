@@ -11,6 +11,9 @@ from weakref import WeakMethod
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 
+from raftdjango.backends.node_client.local_database import adoption_instructions
+from raftdjango.backends.node_client.socket import SocketClient
+from raftdjango.backends.node_client.starter import starter_for
 from raftdjango.backends.sqlite3.capture.triggers import Capture
 from raftdjango.backends.sqlite3.committer import Committer
 from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
@@ -23,21 +26,18 @@ from raftdjango.backends.sqlite3.routing import StatementRouter
 from raftdjango.backends.sqlite3.transaction import Transaction
 from raftdjango.backends.sqlite3.transaction_state import Phase
 from raftdjango.backends.sqlite3.write_lock import WriteLock
-from raftdjango.client.local_database import adoption_instructions
-from raftdjango.client.socket import SocketClient
-from raftdjango.client.starter import starter_for
 from raftdjango.conf import ENGINE, database_path, get_settings, raw_settings
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.fileio.sqlite_wal import limit_wal_size
-from raftdjango.system_tables.schema import CHANGES
+from raftdjango.formats.system_tables.schema import CHANGES
+from raftdjango.utils.files.sqlite_wal import limit_wal_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from django.db.backends.base.base import BaseDatabaseWrapper
 
+    from raftdjango.backends.node_client import NodeClient
     from raftdjango.backends.sqlite3.connection import LockedConnection
-    from raftdjango.client import NodeClient
 
 
 def _socket_client(django: DjangoState) -> NodeClient:

@@ -18,8 +18,8 @@ from raftdjango.backends.sqlite3.apply_errors import (
 from raftdjango.backends.sqlite3.blind.by_key import set_insert_result
 from raftdjango.backends.sqlite3.cursor import BlindResult
 from raftdjango.backends.sqlite3.planner import BlindPlan, WriteContext
-from raftdjango.entries import ApplyResultKind, BlindInsert, ChangeWhere, WriteSet
-from raftdjango.wire.legacy_texts import is_rejected_entry
+from raftdjango.formats.entries import ApplyResultKind, BlindInsert, ChangeWhere, WriteSet
+from raftdjango.formats.wire.legacy_texts import is_rejected_entry
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.backends.sqlite3.executor import Executor
-    from raftdjango.entries import ApplyResult, Operation, WaitPolicy
-    from raftdjango.sql.classify import StatementKind
+    from raftdjango.formats.entries import ApplyResult, Operation, WaitPolicy
+    from raftdjango.formats.sql.classify import StatementKind
 
 
 class StatementRouter:

@@ -22,16 +22,16 @@ from django.db import OperationalError, connections
 
 from raftdjango.backends.sqlite3 import row_requests
 from raftdjango.backends.sqlite3.transaction_state import Phase
-from raftdjango.manual import see_help
-from raftdjango.wire.application_pb2 import LockState
-from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.formats.wire.application_pb2 import LockState
+from raftdjango.formats.wire.lock_limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.utils.manual import see_help
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftdjango.backends.node_client import NodeClient
     from raftdjango.backends.sqlite3.transaction_state import TransactionState
-    from raftdjango.client import NodeClient
-    from raftdjango.entries import LockedRow
+    from raftdjango.formats.entries import LockedRow
 
 logger = logging.getLogger("raftdjango.client")
 

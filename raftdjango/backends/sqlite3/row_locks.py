@@ -23,8 +23,8 @@ from django.db.models.sql import compiler
 from django.db.models.sql.constants import CURSOR, MULTI, SINGLE
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.entries import LockedRow, WaitPolicy
-from raftdjango.sql.values import converter
+from raftdjango.formats.entries import LockedRow, WaitPolicy
+from raftdjango.formats.sql.values import converter
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.history import StatementResult
     from raftdjango.backends.sqlite3.transaction import Transaction
-    from raftdjango.entries import Table
+    from raftdjango.formats.entries import Table
 
 KEY_PARAMETERS_MAX = 900
 """Maximum number of keys to pass as query parameters. This is safe on all SQLite versions."""

@@ -6,8 +6,6 @@ from enum import Enum
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.apply_errors import RETRY_ADVICE
-from raftdjango.entries import WaitPolicy
-from raftdjango.entries.locked_rows import encode_locked_rows
 from raftdjango.exceptions import (
     ClusterUnavailable,
     ReplicationError,
@@ -15,15 +13,21 @@ from raftdjango.exceptions import (
     TransactionTooLarge,
     lock_contention,
 )
-from raftdjango.messages.wording import sentence
-from raftdjango.sql.row_names import row_name
-from raftdjango.wire.lock_limits import LOCK_BYTES_MAX, LOCKED_ROWS_MAX, LOCKED_ROWS_TOTAL_MAX
+from raftdjango.formats.entries import WaitPolicy
+from raftdjango.formats.entries.locked_rows import encode_locked_rows
+from raftdjango.formats.sql.row_names import row_name
+from raftdjango.formats.wire.lock_limits import (
+    LOCK_BYTES_MAX,
+    LOCKED_ROWS_MAX,
+    LOCKED_ROWS_TOTAL_MAX,
+)
+from raftdjango.utils.wording import sentence
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.entries import LockedRow
-    from raftdjango.wire.application_pb2 import LockState
+    from raftdjango.formats.entries import LockedRow
+    from raftdjango.formats.wire.application_pb2 import LockState
 
 ROWS_PER_TRANSACTION_MAX = LOCKED_ROWS_TOTAL_MAX // 4
 """Maximum number of rows that a transaction locks, so that it cannot fill the leader's table."""

@@ -16,7 +16,7 @@ from django.db import router
 from django.db.models import Model
 
 from raftdjango.conf import SHARDED_APPS, is_shard
-from raftdjango.messages.advice import command
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

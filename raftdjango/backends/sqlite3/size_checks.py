@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.backends.sqlite3.capture.packing import too_large
 from raftdjango.exceptions import TransactionTooLarge
-from raftdjango.machine.transaction_memory import value_bytes_max
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.tokenizer import QUOTED_NAME_PATTERN, tokenize
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.tokenizer import QUOTED_NAME_PATTERN, tokenize
+from raftdjango.utils.transaction_memory import value_bytes_max
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator
 
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
-    from raftdjango.sql.tokenizer import Token
+    from raftdjango.formats.sql.tokenizer import Token
 
 TEXT_SIZE_RATIO_MAX = 3
 """Maximum ratio between a number's size as text and its encoded size in a log entry."""

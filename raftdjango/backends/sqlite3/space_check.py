@@ -22,20 +22,20 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.backends.sqlite3 import footprint
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import NotEnoughSpace
-from raftdjango.fileio.space import bytes_to_keep_free, recovery_reserve_bytes
-from raftdjango.manual import help_command
-from raftdjango.sql.classify import StatementKind
-from raftdjango.sql.schema import database_path
-from raftdjango.wire.status import MemberState
+from raftdjango.formats.sql.classify import StatementKind
+from raftdjango.formats.sql.schema import database_path
+from raftdjango.formats.wire.status import MemberState
+from raftdjango.utils.files.space import bytes_to_keep_free, recovery_reserve_bytes
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from raftdjango.backends.node_client import NodeClient
     from raftdjango.backends.sqlite3.connection import LockedConnection
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
-    from raftdjango.client import NodeClient
-    from raftdjango.entries import Operation
+    from raftdjango.formats.entries import Operation
 
 _MIB = 1 << 20
 SMALL_BYTES = 8 * _MIB

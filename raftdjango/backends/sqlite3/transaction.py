@@ -27,15 +27,20 @@ from typing import TYPE_CHECKING, TypeVar
 
 from django.db import OperationalError
 
+from raftdjango.backends.node_client import INTERRUPTED
 from raftdjango.backends.sqlite3 import conflicts, long_readers, modes, size_checks, unsupported
 from raftdjango.backends.sqlite3.capture.written_tables import tables_of_current_caller
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.transaction_state import AutocommitWrite, Phase, exclusive
 from raftdjango.backends.sqlite3.voluntary_yields import VoluntaryYields
-from raftdjango.client import INTERRUPTED
-from raftdjango.entries import WaitPolicy
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.sql.classify import SAVEPOINT_KINDS, WRITE_KINDS, StatementKind, explains_pragma
+from raftdjango.formats.entries import WaitPolicy
+from raftdjango.formats.sql.classify import (
+    SAVEPOINT_KINDS,
+    WRITE_KINDS,
+    StatementKind,
+    explains_pragma,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -47,7 +52,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.lock_hold import LockHold
     from raftdjango.backends.sqlite3.read_waits import ReadWaiter
     from raftdjango.backends.sqlite3.routing import StatementRouter
-    from raftdjango.entries import LockedRow
+    from raftdjango.formats.entries import LockedRow
 
 R = TypeVar("R")
 

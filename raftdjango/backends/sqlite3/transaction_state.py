@@ -37,12 +37,12 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Concatenate, ParamSpec, Protocol, TypeVar
 
+from raftdjango.backends.node_client import work
 from raftdjango.backends.sqlite3.history import StatementHistory
 from raftdjango.backends.sqlite3.keys import KeyTracker
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.modes import DEFERRED, READER_HOLD_LIMIT_S, Mode
-from raftdjango.client import work
-from raftdjango.sql.classify import StatementKind
+from raftdjango.formats.sql.classify import StatementKind
 
 if TYPE_CHECKING:
     import sqlite3

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.capture import project_triggers
 from raftdjango.exceptions import NotReplicable
-from raftdjango.messages.advice import EACH, instruction
-from raftdjango.sql.classify import SAVEPOINT_KINDS, StatementKind
-from raftdjango.sql.tokenizer import tokenize
+from raftdjango.formats.sql.classify import SAVEPOINT_KINDS, StatementKind
+from raftdjango.formats.sql.tokenizer import tokenize
+from raftdjango.utils.advice import EACH, instruction
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.cursor import UserStatement

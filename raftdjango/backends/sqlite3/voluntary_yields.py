@@ -5,7 +5,8 @@ harmless before that side effect, but costly after it. Unlike a yield that the w
 yield therefore confirms that the transaction's rows are locked and its keys are leased. If either
 has failed, it replays the transaction at once, so that any conflict precedes the side effect.
 
-`authenticate()` only yields in a transaction that has not written. See `patches/logins.py`.
+`authenticate()` only yields in a transaction that has not written. See
+`integration/patches/logins.py`.
 
 A wait, for example for `cache.lock()`, locks no further rows, because the process that it waits for
 may need them. See `transaction/yielding.py`.
@@ -15,18 +16,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftdjango.backends.node_client import own_writes
 from raftdjango.backends.sqlite3 import conflicts, row_requests
 from raftdjango.backends.sqlite3.capture.journal import changed_rows, count_uncaptured_rows
 from raftdjango.backends.sqlite3.transaction_state import Phase, VoluntaryYield, exclusive
-from raftdjango.client import own_writes
-from raftdjango.entries import WaitPolicy
+from raftdjango.formats.entries import WaitPolicy
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.backends.sqlite3.history import HistoryStep
     from raftdjango.backends.sqlite3.routing import StatementRouter
-    from raftdjango.entries import LockedRow
+    from raftdjango.formats.entries import LockedRow
 
 ATTEMPTS_MAX = 3
 """Maximum number of attempts to lock a transaction's rows and lease its keys."""

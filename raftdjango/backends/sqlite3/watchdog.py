@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 
 from django.db import OperationalError
 
-from raftdjango.client.event_loops import waits_for_blocked_loop
-from raftdjango.wire.application_pb2 import LockEvent, LockState
+from raftdjango.backends.node_client.event_loops import waits_for_blocked_loop
+from raftdjango.formats.wire.application_pb2 import LockEvent, LockState
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.lock_hold import LockHold

@@ -18,25 +18,25 @@ from typing import TYPE_CHECKING
 from django.conf import settings as django_settings
 from django.db import OperationalError
 
+from raftdjango.backends.node_client import callers, proposal_ids, waits, work
 from raftdjango.backends.sqlite3 import lock_queue, row_lease, row_requests, watchdog
 from raftdjango.backends.sqlite3.lock_hold import HoldLimits, HoldPhase, LockHold
 from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S, READER_HOLD_LIMIT_S, YIELD_TIMEOUT_S
 from raftdjango.backends.sqlite3.row_requests import RowPurpose
-from raftdjango.client import callers, proposal_ids, waits, work
 from raftdjango.conf import get_settings
-from raftdjango.entries import WaitPolicy
 from raftdjango.exceptions import ClusterUnavailable, lock_contention
-from raftdjango.messages.wording import sentence
-from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
-from raftdjango.wire.lock_limits import LOCKED_ROWS_MAX
+from raftdjango.formats.entries import WaitPolicy
+from raftdjango.formats.wire.application_pb2 import LockEvent, LockRequest, LockState
+from raftdjango.formats.wire.lock_limits import LOCKED_ROWS_MAX
+from raftdjango.utils.wording import sentence
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from raftdjango.backends.node_client import NodeClient
     from raftdjango.backends.sqlite3.modes import Mode
     from raftdjango.backends.sqlite3.transaction_state import TransactionState
-    from raftdjango.client import NodeClient
-    from raftdjango.entries import LockedRow
+    from raftdjango.formats.entries import LockedRow
 
 ACQUIRE_TIMEOUT_S = HOLD_LIMIT_S + 5
 """Timeout for acquiring the write lock or a row lock, unless `OPTIONS["timeout"]` is longer."""

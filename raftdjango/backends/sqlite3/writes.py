@@ -13,9 +13,9 @@ from raftdjango.backends.sqlite3.parameters import to_positional
 from raftdjango.backends.sqlite3.planner import ExecutedPlan, WriteContext
 from raftdjango.backends.sqlite3.space_check import measuring
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import StatementKind
-from raftdjango.sql.pinning import nondeterminism_reason
-from raftdjango.sql.virtual_tables import table_filled_without_order, virtual_tables
+from raftdjango.formats.sql.classify import StatementKind
+from raftdjango.formats.sql.pinning import nondeterminism_reason
+from raftdjango.formats.sql.virtual_tables import table_filled_without_order, virtual_tables
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -14,7 +14,7 @@ import click
 from django.db import Error, connections
 
 from raftdjango.celery.broker import PREFIX
-from raftdjango.messages.wording import format_duration
+from raftdjango.utils.wording import format_duration
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -36,6 +36,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import Error, connections, transaction
 
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.backends.sqlite3.write_lock import holding_lease
@@ -44,11 +45,10 @@ from raftdjango.celery.broker import notices, poison_check, queues
 from raftdjango.celery.broker.leases import Leases
 from raftdjango.celery.broker.poison_check import PoisonCheck
 from raftdjango.celery.models import QueuedTask, WorkerLease
-from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.events.wakeups import on_table_change
 from raftdjango.exceptions import TransactionTooLarge
-from raftdjango.fileio.forks import fork_barrier
 from raftdjango.transaction import transaction_mode
+from raftdjango.utils.forks import fork_barrier
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection

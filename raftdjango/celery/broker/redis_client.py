@@ -8,7 +8,7 @@ from django.db import Error
 
 from raftdjango.celery.broker import queues
 from raftdjango.events.sources import local_database
-from raftdjango.sql.schema import has_table
+from raftdjango.formats.sql.schema import has_table
 
 
 class RedisClient:

@@ -19,7 +19,7 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 
 from raftdjango.celery.broker import broker_alias
-from raftdjango.manual import see_help
+from raftdjango.utils.manual import see_help
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage
@@ -78,7 +78,7 @@ class TaskBackend(BaseTaskBackend):
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
         """Warn if Celery does not use the cluster as its broker (W087)."""
-        from raftdjango.checks.messages import warning
+        from raftdjango.integration.checks.messages import warning
 
         problem = self._find_setup_problem()
         return [warning("W087", problem, SETUP_HINT)] if problem else []

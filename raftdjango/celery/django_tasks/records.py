@@ -40,7 +40,7 @@ def update(result: Result, **values: Any) -> None:
     """Change a result in place, as Django's own backends do although the class is frozen.
 
     A backend can provide the return value only through the private field `_return_value`. That
-    field is not in `patches/table.py`, because Django 5.2 doesn't have the class.
+    field is not in `integration/patches/table.py`, because Django 5.2 doesn't have the class.
     """
     for name, value in values.items():
         object.__setattr__(result, name, value)

@@ -11,13 +11,13 @@ from raftdjango.cli.operation import STOPS_SERVICES, Operation
 from raftdjango.cli.text.restore import RestorePrinter, format_tasks
 from raftdjango.conf import database_path, replicated_aliases
 from raftdjango.hosting.deploy.request import DeployRequest
-from raftdjango.messages.advice import command, instruction
 from raftdjango.ops.adoption.in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.restore.plan import NO_DATABASE
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.tasks import prepare_tasks
 from raftdjango.ops.site_databases import omits_uploads
+from raftdjango.utils.advice import command, instruction
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace

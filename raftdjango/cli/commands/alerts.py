@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.checks.email_settings import DEVELOPMENT_BACKENDS
+from raftdjango.backends.node_client import kept_connections
 from raftdjango.cli.arguments import Argument
 from raftdjango.cli.operation import Operation
-from raftdjango.client import kept_connections
 from raftdjango.conf import get_settings
+from raftdjango.integration.checks.email_settings import DEVELOPMENT_BACKENDS
 from raftdjango.ops.alerts import monitor
 from raftdjango.ops.alerts.heartbeat import heartbeat_url, send_heartbeat
 from raftdjango.ops.alerts.mail import admin_addresses, send_to_admins

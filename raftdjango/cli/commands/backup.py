@@ -2,7 +2,7 @@
 
 The whole site becomes a directory like a daily backup (see `ops/backups/manifest.py`), and a single
 database becomes one file. The developer's computer has a machine do that work, and then downloads
-the result (see `hosting/raftsite/downloading.py`).
+the result (see `hosting/over_ssh/downloading.py`).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.backends.node_client.local_database import local_state
 from raftdjango.cli.arguments import (
     ARCHIVE,
     EXCLUDE,
@@ -30,22 +31,9 @@ from raftdjango.cli.arguments import (
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import Operation
 from raftdjango.cli.text.restore import SourcePrinter
-from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, main_alias, storage_databases
-from raftdjango.fileio import durable
-from raftdjango.fileio.locations import (
-    SAFE_LOCATION_ADVICE,
-    DirectoryLocation,
-    get_storage,
-    unsafe_backend_reason,
-)
-from raftdjango.fileio.modes import copy_permissions
-from raftdjango.fileio.output import command_output
-from raftdjango.fileio.scratch import locked_directory, remove_leftovers
-from raftdjango.fileio.space import FULL_ERRNOS
-from raftdjango.hosting.raftsite import private_files
-from raftdjango.hosting.raftsite.downloading import download_backup
-from raftdjango.messages.advice import COMPUTER
+from raftdjango.hosting.over_ssh import private_files
+from raftdjango.hosting.over_ssh.downloading import download_backup
 from raftdjango.ops.adoption.adopt import copy_file
 from raftdjango.ops.backups import manifest, older_layouts, storage
 from raftdjango.ops.backups.backup import back_up, backup_order, check_target, writing_backup
@@ -65,15 +53,27 @@ from raftdjango.ops.text.tables import format_size
 from raftdjango.ops.text.times import parse_index
 from raftdjango.ops.timelines.resolver import Scope
 from raftdjango.ops.timelines.restore_points import parse_target
+from raftdjango.utils.advice import COMPUTER
+from raftdjango.utils.files import durable
+from raftdjango.utils.files.locations import (
+    SAFE_LOCATION_ADVICE,
+    DirectoryLocation,
+    get_storage,
+    unsafe_backend_reason,
+)
+from raftdjango.utils.files.modes import copy_permissions
+from raftdjango.utils.files.output import command_output
+from raftdjango.utils.files.scratch import locked_directory, remove_leftovers
+from raftdjango.utils.files.space import FULL_ERRNOS
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace
     from collections.abc import Iterator
 
     from raftdjango.cli.context import Context
-    from raftdjango.fileio.locations import StorageLocation
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.ops.dialog import Dialog
+    from raftdjango.utils.files.locations import StorageLocation
 
 STANDARD_OUTPUT = "-"
 _AS_OF = Argument(

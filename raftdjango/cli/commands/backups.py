@@ -9,7 +9,6 @@ from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import NOTHING_CHANGED, Operation
 from raftdjango.cli.text.archive_range import show_archive_range, show_other_timelines
 from raftdjango.conf import backed_up_aliases, get_settings
-from raftdjango.messages.advice import command
 from raftdjango.ops.autobackup.retention import find_permanent
 from raftdjango.ops.backups.catalog import (
     Catalog,
@@ -23,6 +22,7 @@ from raftdjango.ops.restore.backup_files import format_command
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.text.tables import format_table
 from raftdjango.ops.text.times import local_time
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from argparse import Namespace

@@ -6,7 +6,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.applier import remove_database
 from raftdjango.cli import restoring
 from raftdjango.cli.arguments import (
     ARCHIVE,
@@ -25,10 +24,10 @@ from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import STOPS_SERVICES, Operation
 from raftdjango.cli.text.restore import RestorePrinter, print_uploads
 from raftdjango.conf import get_settings, replicated_aliases
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.hosting.raftsite.import_files import find_files
-from raftdjango.hosting.raftsite.importing import upload_all
-from raftdjango.messages.advice import HERE, OWN_TOOLS, command, instruction
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.hosting.over_ssh.import_files import find_files
+from raftdjango.hosting.over_ssh.importing import upload_all
+from raftdjango.node.applier import remove_database
 from raftdjango.ops import clone
 from raftdjango.ops.backups.catalog import ChoiceRequired
 from raftdjango.ops.backups.storage import find_storage
@@ -42,6 +41,7 @@ from raftdjango.ops.site_databases import check_exclusions
 from raftdjango.ops.site_locations import check_locations_are_own
 from raftdjango.ops.text.times import parse_index
 from raftdjango.ops.timelines.resolver import Scope
+from raftdjango.utils.advice import HERE, OWN_TOOLS, command, instruction
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.cli import restoring
 from raftdjango.cli.arguments import DROP_DATA, ENV, ENV_FILE, JSON, SAME_SITE, SKIP, YES, Argument
 from raftdjango.cli.command import Command, local_path
+from raftdjango.cli.removed import Removed
 from raftdjango.hosting.deploy.request import DeployRequest
-from raftdjango.management.removed import Removed
-from raftdjango.messages.upgrades import REMOVAL_ADVICE
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.upgrades import REMOVAL_ADVICE
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace
@@ -268,13 +268,13 @@ def _make_request(options: Namespace, **fields: Any) -> DeployRequest:
 
 def _deploy(request: DeployRequest, context: Context) -> None:
     from raftdjango.hosting.deploy.deployment import deploy
-    from raftdjango.hosting.raftsite.saved_secrets import offer_to_save_secrets
+    from raftdjango.hosting.over_ssh.saved_secrets import offer_to_save_secrets
 
     context.terminal.report(deploy(request, context.terminal, on_started=offer_to_save_secrets))
 
 
 def _restore(point: RestorePoint, options: Namespace, context: Context) -> None:
-    from raftdjango.hosting.raftsite.restoring import restore_before_rollback
+    from raftdjango.hosting.over_ssh.restoring import restore_before_rollback
     from raftdjango.ops.restore.request import Source
 
     session = context.session

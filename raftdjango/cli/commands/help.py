@@ -11,8 +11,8 @@ from raftdjango.cli.arguments import JSON, Argument
 from raftdjango.cli.catalog import COMMANDS, format_overview
 from raftdjango.cli.command import Command
 from raftdjango.cli.parser import Parser
-from raftdjango.manual.topics import Manual, UnknownTopic
 from raftdjango.ops.errors import UsageError
+from raftdjango.utils.manual.topics import Manual, UnknownTopic
 
 if TYPE_CHECKING:
     from argparse import Namespace

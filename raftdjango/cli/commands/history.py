@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from django.apps import apps
 
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.cli.arguments import ARCHIVE, TIME_EXAMPLES, TIMELINE, Argument, positive_int
 from raftdjango.cli.operation import (
     ALL_BY_DEFAULT,
@@ -17,8 +18,8 @@ from raftdjango.cli.operation import (
     Operation,
 )
 from raftdjango.cli.text.history import ChangePrinter, ListPrinter
-from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings
+from raftdjango.formats.sql.schema import fold_case, names
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.history.changes import ChangeId, Source
 from raftdjango.ops.history.finding import find_change, split_change
@@ -29,7 +30,6 @@ from raftdjango.ops.history.window import archived_aliases
 from raftdjango.ops.missing_rows.plan import table_name
 from raftdjango.ops.text.times import parse_index
 from raftdjango.ops.timelines.restore_points import parse_target
-from raftdjango.sql.schema import fold_case, names
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace

@@ -1,6 +1,6 @@
 """`raftdjango import`: give a site the data of a backup.
 
-The checks and the upload from the developer's computer are in `hosting/raftsite/importing.py`.
+The checks and the upload from the developer's computer are in `hosting/over_ssh/importing.py`.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Import(Command):
 
     @classmethod
     def run_on_site(cls, options: Namespace, context: Context) -> None:
-        from raftdjango.hosting.raftsite.importing import import_backup
+        from raftdjango.hosting.over_ssh.importing import import_backup
 
         deploy = restoring.deploy_request(options)
         import_backup(context.session, _make_request(options), options, deploy, context.terminal)
@@ -69,7 +69,7 @@ class Import(Command):
     @classmethod
     def run_here(cls, options: Namespace, dialog: Dialog) -> None:
         from raftdjango.hosting.deploy.console import Console
-        from raftdjango.hosting.raftsite.import_files import (
+        from raftdjango.hosting.over_ssh.import_files import (
             confirm_key_for_running_site,
             find_files,
             read_from_all,
@@ -100,9 +100,9 @@ def _make_request(options: Namespace) -> RestoreRequest:
 
 def _check_may_replace(*, replace: bool) -> None:
     """Require `--replace` unless this node's site has no data yet."""
-    from raftdjango.client.local_database import has_project_tables
+    from raftdjango.backends.node_client.local_database import has_project_tables
     from raftdjango.conf import database_path, get_settings, main_alias
-    from raftdjango.data_dir.replica_marker import is_replica
+    from raftdjango.formats.data_dir.replica_marker import is_replica
     from raftdjango.hosting.container import records
     from raftdjango.ops.local_node import node_client
     from raftdjango.settings.deploy import deploy_settings
@@ -128,7 +128,7 @@ def _check_may_replace(*, replace: bool) -> None:
 
 def _warn_about_schedules(files: dict[str, Path], dialog: Dialog) -> None:
     """Always warn, because a node cannot tell whether it is production or a copy."""
-    from raftdjango.hosting.raftsite.import_files import read_from_all
+    from raftdjango.hosting.over_ssh.import_files import read_from_all
     from raftdjango.ops.inert import enabled_schedules
     from raftdjango.ops.text.lists import format_list
 

@@ -9,14 +9,12 @@ from typing import TYPE_CHECKING, TypedDict
 from django.db import DatabaseError
 from django.utils import timezone
 
+from raftdjango.backends.node_client import retirement
 from raftdjango.cli.arguments import Argument
 from raftdjango.cli.operation import Operation
-from raftdjango.client import retirement
 from raftdjango.conf import RELEASE_VARIABLE
 from raftdjango.hosting.systemd.commands import find_entry_point, job_command, search_path
 from raftdjango.locks import lock_database_alias
-from raftdjango.machine.wall_clock import wall_time
-from raftdjango.messages.advice import command, instruction
 from raftdjango.models import JobRun
 from raftdjango.ops.cron.job_process import follow_program
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS, is_locked, lock_name
@@ -25,6 +23,8 @@ from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.late_runs import is_site_paused
 from raftdjango.ops.text.tables import UNKNOWN, format_table
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.advice import command, instruction
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

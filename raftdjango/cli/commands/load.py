@@ -17,8 +17,6 @@ from raftdjango.cli.commands.reset import (
 )
 from raftdjango.cli.text.restore import print_uploads
 from raftdjango.conf import replicated_aliases
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import instruction
 from raftdjango.ops import clone
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair.recover import node_stopped
@@ -27,6 +25,8 @@ from raftdjango.ops.restore.request import Source
 from raftdjango.ops.site_databases import check_exclusions
 from raftdjango.ops.site_locations import check_locations_are_own
 from raftdjango.ops.text.lists import format_list
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from argparse import Namespace

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.cli.arguments import TIME_EXAMPLES, Argument, positive_int
 from raftdjango.cli.command import Command
 from raftdjango.hosting.deploy.remote import access_log, inspection
-from raftdjango.hosting.raftsite.session import NO_MACHINE
+from raftdjango.hosting.over_ssh.session import NO_MACHINE
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.text.times import local_time, parse_time
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from raftdjango.cli.context import Context
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.hosting.over_ssh.session import Session
 
 
 DEFAULT_LINES = 100

@@ -68,7 +68,7 @@ class Manage(Command):
 
     @classmethod
     def run_on_site(cls, options: Namespace, context: Context) -> None:
-        from raftdjango.hosting.raftsite import relay
+        from raftdjango.hosting.over_ssh import relay
 
         session = context.session
         machine = session.choose(session.machines())

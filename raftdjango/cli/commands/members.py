@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from raftdjango.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
 from raftdjango.cli.arguments import Argument
 from raftdjango.cli.operation import (
     ALL_BY_DEFAULT,
@@ -23,16 +22,16 @@ from raftdjango.cli.operation import (
 )
 from raftdjango.cli.text.status import format_members
 from raftdjango.conf import get_settings, group_of
-from raftdjango.data_dir import plain_peers
-from raftdjango.entries import (
+from raftdjango.formats.data_dir import plain_peers
+from raftdjango.formats.entries import (
     MEMBERS_FORMAT_VERSION,
     ChangeMember,
     MemberRole,
     TransferLeadership,
     member_id,
 )
-from raftdjango.machine.polling import polling
-from raftdjango.messages.advice import command, instruction
+from raftdjango.formats.wire.status import MemberState
+from raftdjango.integration.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
 from raftdjango.node.link.calls import AdmitPlainPeers
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
@@ -51,15 +50,16 @@ from raftdjango.ops.health.status import (
 )
 from raftdjango.ops.local_node import propose
 from raftdjango.ops.repair.recover import check_user
-from raftdjango.wire.status import MemberState
+from raftdjango.utils.advice import command, instruction
+from raftdjango.utils.polling import polling
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from raftdjango.cli.operation import Offer
-    from raftdjango.entries import Body
+    from raftdjango.formats.entries import Body
+    from raftdjango.formats.wire.status import MemberStatus, Status
     from raftdjango.ops.health.overview import Overview
-    from raftdjango.wire.status import MemberStatus, Status
 
 
 RESULT_TIMEOUT_S = 15.0

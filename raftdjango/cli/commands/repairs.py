@@ -19,8 +19,8 @@ from raftdjango.cli.operation import (
     Operation,
 )
 from raftdjango.conf import database_arguments, get_settings, group_of, is_cache_only
-from raftdjango.entries import RESTORE_FORMAT_VERSION
-from raftdjango.messages.advice import CONTAINER, HERE, instruction, reader
+from raftdjango.formats.entries import RESTORE_FORMAT_VERSION
+from raftdjango.formats.wire.status import MemberState
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
 from raftdjango.ops.clone import recreate_empty
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -36,7 +36,7 @@ from raftdjango.ops.repair.recover import (
 from raftdjango.ops.repair.reject import find_stuck_entry, format_stuck_entry, reject
 from raftdjango.ops.repair.resync import await_resync, begin_resync, resync
 from raftdjango.ops.repair.verify import await_comparisons, begin_verify, compare_members
-from raftdjango.wire.status import MemberState
+from raftdjango.utils.advice import CONTAINER, HERE, instruction, reader
 
 if TYPE_CHECKING:
     from argparse import Namespace

@@ -20,10 +20,8 @@ from typing import TYPE_CHECKING
 from django.db import connections
 
 from raftcore.storage.errors import StorageError
-from raftdjango.applier import EnvironmentFault
-from raftdjango.applier.database import register_functions
+from raftdjango.backends.node_client.local_database import connect_after_recovery
 from raftdjango.cli.command import Command
-from raftdjango.client.local_database import connect_after_recovery
 from raftdjango.conf import (
     database_path,
     get_settings,
@@ -32,14 +30,15 @@ from raftdjango.conf import (
     raw_settings,
     replicated_aliases,
 )
-from raftdjango.data_dir.cluster_id import ORIGIN_BYTES
-from raftdjango.data_dir.errors import StartupError
-from raftdjango.data_dir.identity import cluster_ids, open_identity
-from raftdjango.data_dir.replica_marker import check_not_replica
-from raftdjango.data_dir.set_aside_marker import SetAsideMarker
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import instruction
-from raftdjango.messages.wording import sentence
+from raftdjango.formats.data_dir.cluster_id import ORIGIN_BYTES
+from raftdjango.formats.data_dir.errors import StartupError
+from raftdjango.formats.data_dir.identity import cluster_ids, open_identity
+from raftdjango.formats.data_dir.replica_marker import check_not_replica
+from raftdjango.formats.data_dir.set_aside_marker import SetAsideMarker
+from raftdjango.formats.sql.integrity import describe_corruption, find_corruption, may_be_corruption
+from raftdjango.formats.system_tables.schema import project_tables_and_views, read_state
+from raftdjango.node.applier import EnvironmentFault
+from raftdjango.node.applier.database import register_functions
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_user
 from raftdjango.node.raft.opening import open_log
@@ -50,15 +49,16 @@ from raftdjango.ops.adoption.leftover_wal import set_aside_leftover_wal
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair.recover import files_locked, start_new_cluster
 from raftdjango.ops.repair.set_aside import Plan, Selection
-from raftdjango.sql.integrity import describe_corruption, find_corruption, may_be_corruption
-from raftdjango.system_tables.schema import project_tables_and_views, read_state
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.manual import help_command
+from raftdjango.utils.wording import sentence
 
 if TYPE_CHECKING:
     from argparse import Namespace
     from pathlib import Path
 
+    from raftdjango.formats.system_tables.schema import AppliedState
     from raftdjango.ops.dialog import Dialog
-    from raftdjango.system_tables.schema import AppliedState
 
 RAFTNODE_IS_RUNNING = (
     "Nothing was changed, because a raftnode that you started or another command is using this "

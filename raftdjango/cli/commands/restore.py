@@ -18,9 +18,8 @@ from raftdjango.cli import arguments, restoring
 from raftdjango.cli.arguments import Argument, reject_repeated_options
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import Operation
+from raftdjango.cli.removed import Removed, describe_replaced
 from raftdjango.conf import backed_up_aliases, main_alias
-from raftdjango.management.removed import Removed, describe_replaced
-from raftdjango.messages.advice import COMPUTER, command
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.backups.catalog import ChoiceRequired
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -31,6 +30,7 @@ from raftdjango.ops.restore.request import RestoreRequest
 from raftdjango.ops.site_databases import check_exclusions
 from raftdjango.ops.text.times import is_system_log_time, parse_index
 from raftdjango.ops.timelines.restore_points import parse_target
+from raftdjango.utils.advice import COMPUTER, command
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace

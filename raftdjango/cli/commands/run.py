@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.cli.arguments import Argument
 from raftdjango.cli.command import Command
-from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
-from raftdjango.hosting.container import verdict
+from raftdjango.hosting.container import inquiry
 from raftdjango.ops.errors import UsageError
+from raftdjango.utils.files.unix import IS_UNIX, UNIX_REQUIRED
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -35,10 +35,10 @@ class Run(Command):
         "raftdjango help ref/settings/in-a-container"
     )
     arguments = (
-        Argument(verdict.OPTION, dest="inquiry", type=json.loads, help=SUPPRESS),
-        Argument(verdict.CLAIM_OPTION, dest="claim", action="store_true", help=SUPPRESS),
-        Argument(verdict.STOPPED_OPTION, dest="stopped", type=json.loads, help=SUPPRESS),
-        Argument(verdict.MARKER_OPTION, dest="marker", help=SUPPRESS),
+        Argument(inquiry.OPTION, dest="inquiry", type=json.loads, help=SUPPRESS),
+        Argument(inquiry.CLAIM_OPTION, dest="claim", action="store_true", help=SUPPRESS),
+        Argument(inquiry.STOPPED_OPTION, dest="stopped", type=json.loads, help=SUPPRESS),
+        Argument(inquiry.MARKER_OPTION, dest="marker", help=SUPPRESS),
     )
 
     @classmethod
@@ -53,8 +53,8 @@ def _run(options: Namespace) -> None:
     os.environ["RAFTDJANGO_LOCAL"] = "1"
     from django.db import connections
 
+    from raftdjango.backends.node_client.node_down import wait_silently
     from raftdjango.cli.project import load_in_container
-    from raftdjango.client.node_down import wait_silently
     from raftdjango.hosting.container.process_one import continue_in_child
 
     wait_silently()  # The raftnode starts at the same time as these processes.
@@ -64,10 +64,10 @@ def _run(options: Namespace) -> None:
             load_in_container(["migrate"])
             from raftdjango.hosting.container import starting
 
-            starting.answer(verdict.Inquiry(**options.inquiry))
+            starting.answer(inquiry.Inquiry(**options.inquiry))
     elif options.claim:
         load_in_container(["raftctl", "restore"])
-        from raftdjango.client import kept_connections
+        from raftdjango.backends.node_client import kept_connections
         from raftdjango.hosting.container.keeper import Keeper
         from raftdjango.hosting.container.machine import Machine
 

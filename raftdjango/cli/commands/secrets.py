@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.cli.arguments import Argument
 from raftdjango.cli.command import Command, local_path
-from raftdjango.hosting.raftsite.saved_secrets import save_secrets
+from raftdjango.hosting.over_ssh.saved_secrets import save_secrets
 
 if TYPE_CHECKING:
     from argparse import Namespace

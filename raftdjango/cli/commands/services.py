@@ -14,9 +14,9 @@ from raftdjango.cli.command import Command
 from raftdjango.hosting.container import operating as container
 from raftdjango.hosting.deploy.remote import lifecycle, pausing, probes
 from raftdjango.hosting.deploy.rollout_context import wait_until
-from raftdjango.hosting.raftsite.operating import LockedSite, SiteServices, node_names
-from raftdjango.messages.advice import COMPUTER, CONTAINER
+from raftdjango.hosting.over_ssh.operating import LockedSite, SiteServices, node_names
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.utils.advice import COMPUTER, CONTAINER
 
 if TYPE_CHECKING:
     from argparse import Namespace

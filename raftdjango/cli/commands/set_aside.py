@@ -8,7 +8,7 @@ from raftcore.quorum import majority
 from raftdjango.cli.arguments import YES, Argument
 from raftdjango.cli.operation import STOPS_SERVICES, Operation
 from raftdjango.conf import get_settings, group_of
-from raftdjango.data_dir.identity import cluster_ids
+from raftdjango.formats.data_dir.identity import cluster_ids
 from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_user
 from raftdjango.node.problems import sentence
 from raftdjango.ops.clone import probe_cluster_id

@@ -23,13 +23,13 @@ from raftdjango.cli.text.status import (
     format_site,
     health_lines,
 )
+from raftdjango.formats.wire.status import Health, MemberState
 from raftdjango.hosting.deploy.remote import commands, inspection
 from raftdjango.hosting.deploy.remote.system import parse_json, quote_output
-from raftdjango.hosting.raftsite.relay import advice_variables
-from raftdjango.messages.advice import COMPUTER
+from raftdjango.hosting.over_ssh.relay import advice_variables
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.errors import EXIT_FAILED, OperationAborted
-from raftdjango.ops.health import verdict
+from raftdjango.ops.health import site_health
 from raftdjango.ops.health.checks import (
     CHECKS,
     Cost,
@@ -46,21 +46,21 @@ from raftdjango.ops.health.site_view import UNKNOWN_HEALTH, build_site_view
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.text.tables import UNKNOWN, format_table
 from raftdjango.shards.databases import all_shards
-from raftdjango.wire.status import Health, MemberState
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from argparse import Namespace
     from collections.abc import Callable, Iterator
 
     from raftdjango.cli.context import Context
+    from raftdjango.formats.wire.status import HealthStatus
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.remote.inspection import Report
     from raftdjango.hosting.deploy.remote.site import Site
-    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.hosting.over_ssh.session import Session
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.health.overview import Overview
     from raftdjango.ops.health.site_view import SiteView
-    from raftdjango.wire.status import HealthStatus
 
 
 OTHER_DATABASES_TIMEOUT_S = 2.0
@@ -122,7 +122,7 @@ class Status(Operation):
             results = run_checks(cluster, Cost.SLOW)
             site = check_site(cluster, results)
         if self.options.summary:
-            self.dialog.report(verdict.to_json(site), indent=2)
+            self.dialog.report(site_health.to_json(site), indent=2)
             self.dialog.say("\n".join(format_health(site, self.dialog.style)))
             if not self._fails_if_unhealthy:
                 return
@@ -196,7 +196,7 @@ class Status(Operation):
         overview = overviews[self.alias]
         result: dict[str, Any] = dict(overview.status) if overview.is_local else {}
         if self._runs_checks:
-            summary = verdict.to_json(site)
+            summary = site_health.to_json(site)
             result |= {**summary, "site": summary}
         if result:
             self.dialog.report(result, indent=2)
@@ -218,7 +218,7 @@ def _check_healthy(site: SiteView, results: Results) -> None:
     """
     for check in list_checks():
         if check.affects_exit_status:
-            site = verdict.add_problems(site, results.get(check.key, []))
+            site = site_health.add_problems(site, results.get(check.key, []))
     if site.state != Health.HEALTHY:
         raise OperationAborted(health_lines(site)[0])
     for overview in site.databases:
@@ -275,7 +275,7 @@ def show_status(session: Session, dialog: Dialog) -> bool:
         for machine in session.machines():
             unreported += _find_unreported(machine, reports[machine.node], answer)
     site = _combine(session, reports, answer, unreported)
-    result = verdict.to_json(site) | {
+    result = site_health.to_json(site) | {
         "survives": answer.summary["survives"],
         "reported_by": answer.node,
         "machines": [
@@ -286,7 +286,7 @@ def show_status(session: Session, dialog: Dialog) -> bool:
     # The console would escape the colors, so the secrets are removed before formatting.
     result = _redact(result, session.console.redact)
     dialog.report(result, indent=2)
-    dialog.say("\n".join(format_health(verdict.from_json(result), dialog.style)))
+    dialog.say("\n".join(format_health(site_health.from_json(result), dialog.style)))
     session.console.say(_format_machines(result))
     return site.state == Health.HEALTHY
 
@@ -308,7 +308,7 @@ def _no_answer() -> Answer:
     problem = replace(Problem.create(ProblemKind.UNAVAILABLE_MACHINE), text=NO_ANSWER_TEXT)
     health: HealthStatus = {**UNKNOWN_HEALTH, "problems": [problem.to_health_json()]}
     overview = Overview("default", {"members": [], "health": health}, source=None)
-    return Answer(node=None, summary=verdict.to_json(build_site_view([overview])))
+    return Answer(node=None, summary=site_health.to_json(build_site_view([overview])))
 
 
 def _find_unreported(machine: Machine, report: Report, answer: Answer) -> list[Problem]:
@@ -357,7 +357,7 @@ def _combine(
     if _has_mixed_releases(reports):
         advice = f"Unless a deploy is in progress, run '{COMPUTER.command('deploy')}'."
         problems.append(Problem.create(ProblemKind.DIFFERENT_RELEASES, advice))
-    return verdict.add_problems(verdict.from_json(answer.summary), problems)
+    return site_health.add_problems(site_health.from_json(answer.summary), problems)
 
 
 def _should_serve(report: Report) -> bool:

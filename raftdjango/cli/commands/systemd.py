@@ -17,8 +17,8 @@ from raftdjango.hosting.systemd.project import (
     required_paths,
 )
 from raftdjango.hosting.systemd.proxy_units import CONFIG_SUFFIX
-from raftdjango.machine.allocator import skip_final_collection
 from raftdjango.settings.deploy import DEFAULTS
+from raftdjango.utils.allocator import skip_final_collection
 
 if TYPE_CHECKING:
     from raftdjango.hosting.systemd.project import Project

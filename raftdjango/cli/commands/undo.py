@@ -12,7 +12,7 @@ from raftdjango.cli.operation import Operation
 from raftdjango.cli.text.rows import ask_about_cache
 from raftdjango.cli.text.undo import UndoPrinter
 from raftdjango.conf import get_settings, main_alias
-from raftdjango.messages.advice import command, instruction
+from raftdjango.formats.sql.schema import fold_case
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.status import get_status
 from raftdjango.ops.history.changes import ChangeId, ChangeKind, CommitRange
@@ -21,7 +21,7 @@ from raftdjango.ops.history.missing_archive import describe_missing_archive
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.ops.missing_rows.plan import table_name
 from raftdjango.ops.undo.plan import plan_undo
-from raftdjango.sql.schema import fold_case
+from raftdjango.utils.advice import command, instruction
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace
@@ -114,7 +114,7 @@ class Undo(Operation):
 
     @classmethod
     def run_on_site(cls, options: Namespace, context: Context) -> None:
-        from raftdjango.hosting.raftsite.restoring import keep_deploys_out
+        from raftdjango.hosting.over_ssh.restoring import keep_deploys_out
 
         context.console.show_verbatim(model._meta.label for model in apps.get_models())
         machine = context.session.choose(context.session.machines())

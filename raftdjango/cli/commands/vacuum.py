@@ -5,9 +5,9 @@ from __future__ import annotations
 from raftdjango.cli.arguments import YES
 from raftdjango.cli.operation import ALL_DATABASES, STOPS_SERVICES, Operation
 from raftdjango.conf import replicated_aliases
-from raftdjango.messages.advice import HERE, instruction
 from raftdjango.ops.repair.vacuum import vacuum
 from raftdjango.ops.text.tables import format_size
+from raftdjango.utils.advice import HERE, instruction
 
 
 class Vacuum(Operation):

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.archive.reader import has_data, main_group
 from raftdjango.conf import backed_up_aliases, get_settings, group_of
-from raftdjango.messages.advice import command
+from raftdjango.formats.archive import ArchiveError, open_archive
+from raftdjango.formats.archive.reader import has_data, main_group
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.tables import format_table
 from raftdjango.ops.text.times import format_time, local_time
 from raftdjango.ops.timelines.local_cluster import own_timeline
 from raftdjango.ops.timelines.resolver import Scope, TimelineResolver
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
-    from raftdjango.archive.timeline import Span, Timeline
+    from raftdjango.formats.archive.timeline import Span, Timeline
     from raftdjango.ops.dialog import Dialog
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.archive import open_archive
 from raftdjango.conf import group_of
-from raftdjango.messages.advice import follow_up_command
+from raftdjango.formats.archive import open_archive
+from raftdjango.formats.sql.schema import fold_case
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.changes import OWN_HISTORY, ChangeKind, CommitRange
 from raftdjango.ops.history.naming import TableNames, describe_origin, user_names
@@ -16,13 +16,13 @@ from raftdjango.ops.text.tables import UNKNOWN, format_table
 from raftdjango.ops.text.times import format_time, local_time
 from raftdjango.ops.timelines.local_cluster import own_timeline, writes_to
 from raftdjango.ops.timelines.restore_points import now_ms
-from raftdjango.sql.schema import fold_case
 from raftdjango.storage.tables import FILE_TABLE
+from raftdjango.utils.advice import follow_up_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from raftdjango.archive import Timeline
+    from raftdjango.formats.archive import Timeline
     from raftdjango.ops.history.changes import Change, Source
     from raftdjango.ops.history.listing import Listing, Query
 

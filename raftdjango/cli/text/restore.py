@@ -5,16 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.archive.reader import describe_timelines
 from raftdjango.conf import get_settings, main_alias
-from raftdjango.data_dir.undo_backups import UNDO_BACKUP_DAYS
-from raftdjango.messages.advice import (
-    command,
-    follow_up_command,
-    instruction,
-    is_for_console_script,
-    shell_quote,
-)
+from raftdjango.formats.archive.reader import describe_timelines
+from raftdjango.formats.data_dir.undo_backups import UNDO_BACKUP_DAYS
 from raftdjango.node.problems import sentence
 from raftdjango.ops.backups.catalog import format_backup
 from raftdjango.ops.health.audit_trail import record_event
@@ -29,13 +22,19 @@ from raftdjango.ops.text.lists import format_list
 from raftdjango.ops.text.tables import format_number, format_table
 from raftdjango.ops.text.times import format_time, local_time
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.utils.advice import (
+    command,
+    follow_up_command,
+    instruction,
+    is_for_console_script,
+    shell_quote,
+)
 
 if TYPE_CHECKING:
     from collections import Counter
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.backups.comparison import TableChange
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.errors import OperationAborted
@@ -45,6 +44,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.restore.undo import ArchiveUndo
     from raftdjango.ops.restore.uploads import MissingUpload, UploadReport
     from raftdjango.ops.timelines.restore_points import RestorePoint
+    from raftdjango.utils.files.progress import ProgressCallback
 
 TASK_NAMES_SHOWN_MAX = 10
 MISSING_FILES_SHOWN_MAX = 1000

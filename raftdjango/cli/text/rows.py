@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.messages.advice import command
 from raftdjango.ops.restore.caches import is_cache_in_use
 from raftdjango.ops.restore.rows import describe_conflicts, plan_rows, write_rows
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.tables import format_number, format_table
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from raftdjango.cli.text.restore import RestorePrinter

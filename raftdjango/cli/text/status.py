@@ -6,22 +6,22 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import HERE, command
+from raftdjango.formats.wire.status import Health
 from raftdjango.ops.health.archive_status import describe_archive
 from raftdjango.ops.health.replicas import describe_location, describe_replicas
 from raftdjango.ops.health.status import format_time_ago, role_name
 from raftdjango.ops.text.tables import UNKNOWN, format_number, format_size, format_table
-from raftdjango.wire.status import Health
+from raftdjango.utils.advice import HERE, command
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from django.core.management.color import Style
 
+    from raftdjango.formats.wire.status import MemberStatus, Status
     from raftdjango.node.problems import Problem
     from raftdjango.ops.health.site_view import SiteView
-    from raftdjango.wire.status import MemberStatus, Status
 
 
 STATE_LABELS = {

@@ -8,8 +8,6 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.cli.text.restore import describe_cache_error, describe_emptied_cache
 from raftdjango.cli.text.rows import CACHE_KEPT
 from raftdjango.conf import main_alias
-from raftdjango.messages.advice import command, follow_up_command, instruction
-from raftdjango.messages.wording import format_duration
 from raftdjango.ops.history.naming import TableNames, describe_origin, user_names
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.tables import format_number, format_table
@@ -18,6 +16,8 @@ from raftdjango.ops.undo.conflicts import describe_conflict, name_row
 from raftdjango.ops.undo.display import LONG_CHANGE_S, format_value, is_secret
 from raftdjango.ops.undo.notes import undo_notes
 from raftdjango.ops.undo.rows import Action, Reason
+from raftdjango.utils.advice import command, follow_up_command, instruction
+from raftdjango.utils.wording import format_duration
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -5,10 +5,10 @@ docs/internals/formats.md describes the files, and `raftdjango.node.archiving` w
 
 from __future__ import annotations
 
-from raftdjango.archive.errors import ArchiveError
-from raftdjango.archive.files import ArchiveFile
-from raftdjango.archive.reader import Archive, open_archive
-from raftdjango.archive.timeline import PointInTime, PointInTimeUnreachable, Span, Timeline
+from raftdjango.formats.archive.errors import ArchiveError
+from raftdjango.formats.archive.files import ArchiveFile
+from raftdjango.formats.archive.reader import Archive, open_archive
+from raftdjango.formats.archive.timeline import PointInTime, PointInTimeUnreachable, Span, Timeline
 
 __all__ = [
     "Archive",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdjango.fileio.locations import FileMissing, LocationError
+from raftdjango.utils.files.locations import FileMissing, LocationError
 
 ArchiveError = LocationError
 """An archive operation failed.

@@ -15,8 +15,8 @@ from typing import IO, TYPE_CHECKING, NamedTuple, cast
 
 import msgpack  # type: ignore[import-untyped]
 
-from raftdjango.archive.errors import ArchiveError, ArchiveFileCorrupt
-from raftdjango.entries.feed import FeedEntry
+from raftdjango.formats.archive.errors import ArchiveError, ArchiveFileCorrupt
+from raftdjango.formats.entries.feed import FeedEntry
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -25,14 +25,14 @@ from urllib.parse import quote, unquote
 
 from django.conf import settings
 
-from raftdjango.archive.errors import ArchiveError, FileLeftBehind
-from raftdjango.archive.time_index import CLOCK_SKEW_MAX_MS
-from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
+from raftdjango.formats.archive.errors import ArchiveError, FileLeftBehind
+from raftdjango.formats.archive.time_index import CLOCK_SKEW_MAX_MS
+from raftdjango.formats.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from raftdjango.fileio.locations import Location
+    from raftdjango.utils.files.locations import Location
 
     LastWrites = Callable[[], Mapping[str, int]]
     """Returns the result of `Archive.last_writes()` for the main group."""

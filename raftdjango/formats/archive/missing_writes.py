@@ -15,13 +15,13 @@ import json
 import re
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.archive.timeline import local_time
+from raftdjango.formats.archive.timeline import local_time
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.archive.reader import Archive
-    from raftdjango.archive.timeline import Timeline
+    from raftdjango.formats.archive.reader import Archive
+    from raftdjango.formats.archive.timeline import Timeline
 
 DIRECTORY = "missing"
 WATCHED = "watched"

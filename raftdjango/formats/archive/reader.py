@@ -5,23 +5,23 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from raftdjango.archive.errors import ArchiveError
-from raftdjango.archive.files import BASE
-from raftdjango.archive.time_index import CLOCK_SKEW_MAX_MS, TimeIndex
-from raftdjango.archive.timeline import PointInTimeUnreachable, Timeline, local_time
 from raftdjango.conf import get_settings
-from raftdjango.entries import MalformedCommand, Restore, WriteSet, decode_command
-from raftdjango.fileio.locations import open_location
-from raftdjango.system_tables.transient import is_transient_operation
+from raftdjango.formats.archive.errors import ArchiveError
+from raftdjango.formats.archive.files import BASE
+from raftdjango.formats.archive.time_index import CLOCK_SKEW_MAX_MS, TimeIndex
+from raftdjango.formats.archive.timeline import PointInTimeUnreachable, Timeline, local_time
+from raftdjango.formats.entries import MalformedCommand, Restore, WriteSet, decode_command
+from raftdjango.formats.system_tables.transient import is_transient_operation
+from raftdjango.utils.files.locations import open_location
 
 if TYPE_CHECKING:
     import os
     from collections.abc import Iterable
 
-    from raftdjango.archive.files import ArchiveFile
-    from raftdjango.archive.time_index import LocalClock
-    from raftdjango.archive.timeline import PointInTime
-    from raftdjango.fileio.locations import Location
+    from raftdjango.formats.archive.files import ArchiveFile
+    from raftdjango.formats.archive.time_index import LocalClock
+    from raftdjango.formats.archive.timeline import PointInTime
+    from raftdjango.utils.files.locations import Location
 
 _TIMELINE_NAME_PATTERN = re.compile(r"(?:[0-9a-f]{2})+-[1-9][0-9]*")
 

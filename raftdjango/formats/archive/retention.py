@@ -11,17 +11,17 @@ from __future__ import annotations
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import files
-from raftdjango.archive.errors import ArchiveFileCorrupt, ArchiveFileMissing
-from raftdjango.archive.writing import split_into_segments, write_segment
+from raftdjango.formats.archive import files
+from raftdjango.formats.archive.errors import ArchiveFileCorrupt, ArchiveFileMissing
+from raftdjango.formats.archive.writing import split_into_segments, write_segment
 
 if TYPE_CHECKING:
     from collections import deque
     from collections.abc import Callable, Iterable, Iterator
 
-    from raftdjango.archive.files import ArchiveFile
-    from raftdjango.archive.timeline import Timeline
-    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.formats.archive.files import ArchiveFile
+    from raftdjango.formats.archive.timeline import Timeline
+    from raftdjango.formats.entries.feed import FeedEntry
 
 
 def is_recent(segment: ArchiveFile) -> bool:

@@ -16,15 +16,15 @@ import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.archive.errors import ArchiveError
-from raftdjango.archive.timeline import PointInTime, PointInTimeUnreachable, local_time
-from raftdjango.messages.advice import command
+from raftdjango.formats.archive.errors import ArchiveError
+from raftdjango.formats.archive.timeline import PointInTime, PointInTimeUnreachable, local_time
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.archive.files import ArchiveFile
-    from raftdjango.archive.timeline import Timeline
+    from raftdjango.formats.archive.files import ArchiveFile
+    from raftdjango.formats.archive.timeline import Timeline
 
 CLOCK_SKEW_MAX_MS = 2000
 """Maximum difference between two clocks that are considered to be in sync."""

@@ -17,21 +17,21 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import IO, TYPE_CHECKING, NamedTuple
 
-from raftdjango.archive import files
-from raftdjango.archive.errors import ArchiveError, ArchiveFileCorrupt, ArchiveFileMissing
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.locations import CHUNK_BYTES
-from raftdjango.fileio.progress import no_progress
-from raftdjango.fileio.temporary import temporary_file
+from raftdjango.formats.archive import files
+from raftdjango.formats.archive.errors import ArchiveError, ArchiveFileCorrupt, ArchiveFileMissing
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.locations import CHUNK_BYTES
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.files.temporary import temporary_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.archive.files import ArchiveFile
-    from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.locations import Location
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.formats.archive.files import ArchiveFile
+    from raftdjango.formats.entries.feed import FeedEntry
+    from raftdjango.utils.files.locations import Location
+    from raftdjango.utils.files.progress import ProgressCallback
 
 SITE_DIRECTORY = "site"
 """Subdirectory for the marker files that identify a timeline's site.

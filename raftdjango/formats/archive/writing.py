@@ -6,17 +6,17 @@ import gzip
 import io
 from typing import IO, TYPE_CHECKING, NoReturn
 
-from raftdjango.archive import files
-from raftdjango.archive.errors import ArchiveError, ArchiveFileCorrupt, FileLeftBehind
-from raftdjango.archive.files import ArchiveFile
-from raftdjango.entries import Restore, decode_command
-from raftdjango.fileio.locations import CHUNK_BYTES
+from raftdjango.formats.archive import files
+from raftdjango.formats.archive.errors import ArchiveError, ArchiveFileCorrupt, FileLeftBehind
+from raftdjango.formats.archive.files import ArchiveFile
+from raftdjango.formats.entries import Restore, decode_command
+from raftdjango.utils.files.locations import CHUNK_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from raftdjango.archive.timeline import Timeline
-    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.formats.archive.timeline import Timeline
+    from raftdjango.formats.entries.feed import FeedEntry
 
 RESTORE_BYTES_MAX = 128
 """Maximum size of an encoded `Restore` command.

@@ -11,8 +11,8 @@ from __future__ import annotations
 from functools import cache
 from pathlib import Path
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio import durable
+from raftdjango.formats.data_dir import layout
+from raftdjango.utils.files import durable
 
 
 def must_reapply_log(group_dir: Path) -> bool:

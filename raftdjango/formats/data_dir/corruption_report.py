@@ -10,8 +10,8 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio import durable, unsynced
+from raftdjango.formats.data_dir import layout
+from raftdjango.utils.files import durable, unsynced
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -18,9 +18,9 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir.errors import StartupError
-from raftdjango.data_dir.on_demand_files import POLL_INTERVAL_S, FileLock, is_locked
-from raftdjango.fileio import unsynced
+from raftdjango.formats.data_dir.errors import StartupError
+from raftdjango.formats.data_dir.on_demand_files import POLL_INTERVAL_S, FileLock, is_locked
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
     from pathlib import Path

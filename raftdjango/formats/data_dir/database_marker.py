@@ -9,8 +9,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio import durable
+from raftdjango.formats.data_dir import layout
+from raftdjango.utils.files import durable
 
 
 def record_database(group_dir: Path, database: Path) -> None:

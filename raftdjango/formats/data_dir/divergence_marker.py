@@ -10,9 +10,9 @@ import logging
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio.durable import write_atomically
-from raftdjango.wire.legacy_texts import FORK_REASONS_IN_0_3
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.wire.legacy_texts import FORK_REASONS_IN_0_3
+from raftdjango.utils.files.durable import write_atomically
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -9,9 +9,9 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio import unsynced
-from raftdjango.machine.wall_clock import wall_time
+from raftdjango.formats.data_dir import layout
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,9 +10,9 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.unix import IS_UNIX
+from raftdjango.formats.data_dir import layout
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.unix import IS_UNIX
 
 if TYPE_CHECKING:
     from pathlib import Path

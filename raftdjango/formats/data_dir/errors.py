@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.data_dir import layout
+from raftdjango.utils.advice import instruction
 
 if TYPE_CHECKING:
     from pathlib import Path

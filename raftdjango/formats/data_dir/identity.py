@@ -14,11 +14,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.errors import LogLost, StartupError
-from raftdjango.data_dir.replica_marker import check_not_replica
-from raftdjango.fileio.durable import make_directory, sync_directory, write_atomically
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.errors import LogLost, StartupError
+from raftdjango.formats.data_dir.replica_marker import check_not_replica
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files.durable import make_directory, sync_directory, write_atomically
 
 FORMAT = 1
 INCARNATION_BYTES = 16

@@ -8,7 +8,7 @@ placeholder. Fill it in with `format()`, or use `format("*")` to get a glob patt
 These names must never change, because existing installations contain the files. Temporary files
 that accompany a listed file are omitted: SQLite's `-wal`, `-shm` and `-journal` files, and the
 `.new` file that `write_atomically()` creates. So are the scratch directories and uploads that
-`fileio/scratch.py` names. The locations of the databases themselves are set in `DATABASES`.
+`utils/files/scratch.py` names. The locations of the databases themselves are set in `DATABASES`.
 """
 
 # -- DATA_DIR/ ------------------------------------------------------------------------------------
@@ -21,7 +21,7 @@ EXIT_REASON = "ended"
 ON_DEMAND = "on-demand"
 # Locking this file makes the on-demand raftnode exit. See data_dir/on_demand_files.py.
 CLAIM = "claim"
-# Receives the output of the on-demand raftnode. See client/starter.py.
+# Receives the output of the on-demand raftnode. See backends/node_client/starter.py.
 ON_DEMAND_LOG = "raftnode.log"
 # Stores the last known member addresses, which are used to detect a cloned disk.
 KNOWN_ADDRESSES = "whereabouts.json"
@@ -137,7 +137,7 @@ DATABASE_MARKER = "database-path"
 STOP_INDEX = "shown"
 # Stores the boot id while the database may have unsynced commits. See data_dir/boot_marker.py.
 BOOT_MARKER = "boot"
-# Exists from a failed sync until the repair has been checked. See applier/database_files.py.
+# Exists from a failed sync until the repair has been checked. See node/applier/database_files.py.
 SYNC_FAILED = "sync-failed"
 # Exists once release 0.9 or later has emptied SQLite's log. See node/database/invalid_wal.py.
 WAL_EMPTIED = "wal-emptied"

@@ -11,12 +11,12 @@ import os
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.database_lock import DatabaseLock
-from raftdjango.data_dir.errors import StartupError
-from raftdjango.data_dir.on_demand_files import FileLock, claim
-from raftdjango.fileio import durable, unsynced
-from raftdjango.fileio.unix import lock_file
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.database_lock import DatabaseLock
+from raftdjango.formats.data_dir.errors import StartupError
+from raftdjango.formats.data_dir.on_demand_files import FileLock, claim
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.files.unix import lock_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

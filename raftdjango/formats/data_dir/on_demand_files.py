@@ -18,10 +18,10 @@ from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.unix import lock_file, unlock_file
-from raftdjango.machine.polling import polling
+from raftdjango.formats.data_dir import layout
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.unix import lock_file, unlock_file
+from raftdjango.utils.polling import polling
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -13,15 +13,15 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.on_demand_files import (
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.on_demand_files import (
     EXIT_TIMEOUT_S,
     POLL_INTERVAL_S,
     FileLock,
     is_locked,
     read_report,
 )
-from raftdjango.fileio.unix import lock_file
+from raftdjango.utils.files.unix import lock_file
 
 if TYPE_CHECKING:
     from pathlib import Path

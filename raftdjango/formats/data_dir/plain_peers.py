@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio import durable
-from raftdjango.machine.wall_clock import wall_time
+from raftdjango.formats.data_dir import layout
+from raftdjango.utils.files import durable
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.errors import StartupError
-from raftdjango.fileio import durable
-from raftdjango.messages.advice import OWN_TOOLS, instruction
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.errors import StartupError
+from raftdjango.utils.advice import OWN_TOOLS, instruction
+from raftdjango.utils.files import durable
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -9,9 +9,9 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio import durable
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.data_dir import layout
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files import durable
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -6,7 +6,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
+from raftdjango.formats.data_dir import layout
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -1,18 +1,18 @@
 """The contents of log entries and their binary encoding.
 
 Application processes create entries (see `raftdjango.backends`), and the applier applies them (see
-`raftdjango.applier`). This package does not depend on Django or on a database.
+`raftdjango.node.applier`). This package does not depend on Django or on a database.
 """
 
 from __future__ import annotations
 
-from raftdjango.entries.codec import (
+from raftdjango.formats.entries.codec import (
     decode_apply_result,
     decode_command,
     encode_apply_result,
     encode_command,
 )
-from raftdjango.entries.commands import (
+from raftdjango.formats.entries.commands import (
     EVENTS_FORMAT_VERSION,
     FORMAT_VERSION,
     MEMBERS_FORMAT_VERSION,
@@ -57,10 +57,10 @@ from raftdjango.entries.commands import (
     member_id,
     member_name,
 )
-from raftdjango.entries.errors import MalformedCommand
-from raftdjango.entries.locked_rows import LockedRow, WaitPolicy
-from raftdjango.entries.rows import pack_row, row_digest, unpack_row
-from raftdjango.sql.values import Row, Value
+from raftdjango.formats.entries.errors import MalformedCommand
+from raftdjango.formats.entries.locked_rows import LockedRow, WaitPolicy
+from raftdjango.formats.entries.rows import pack_row, row_digest, unpack_row
+from raftdjango.formats.sql.values import Row, Value
 
 __all__ = [
     "EVENTS_FORMAT_VERSION",

@@ -8,7 +8,7 @@ checked for changes, because a lease of lower keys is harmless.
 
 from __future__ import annotations
 
-from raftdjango.entries.commands import Operation, Table, ValidatedRead
+from raftdjango.formats.entries.commands import Operation, Table, ValidatedRead
 
 ALLOCATOR = "raftdjango_key"
 """The system table that stores the first unleased key of each table."""

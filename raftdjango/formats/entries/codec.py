@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries import operations, packed, reads
-from raftdjango.entries.commands import (
+from raftdjango.formats.entries import entry_pb2 as pb
+from raftdjango.formats.entries import operations, packed, reads
+from raftdjango.formats.entries.commands import (
     FORMAT_VERSION,
     STAGED_BYTES_MAX,
     STAGED_COLUMNS_MAX,
@@ -43,11 +43,11 @@ from raftdjango.entries.commands import (
     Unstage,
     WriteSet,
 )
-from raftdjango.entries.errors import MalformedCommand
-from raftdjango.entries.origins import Origin, encode_trailer, trailer_start
-from raftdjango.entries.packed import PackedOperations, Part
-from raftdjango.entries.rows import pack_row, pack_rows, unpack_row, unpack_rows
-from raftdjango.sql.values import INTEGER_MAX
+from raftdjango.formats.entries.errors import MalformedCommand
+from raftdjango.formats.entries.origins import Origin, encode_trailer, trailer_start
+from raftdjango.formats.entries.packed import PackedOperations, Part
+from raftdjango.formats.entries.rows import pack_row, pack_rows, unpack_row, unpack_rows
+from raftdjango.formats.sql.values import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

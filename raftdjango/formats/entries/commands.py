@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum
 
-from raftdjango.entries.immutable import immutable
-from raftdjango.sql.values import Row, Value
+from raftdjango.formats.entries.immutable import immutable
+from raftdjango.formats.sql.values import Row, Value
 
 FORMAT_VERSION = 9
 """The highest format version that this release supports (see docs/internals/formats.md)."""

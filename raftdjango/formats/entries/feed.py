@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftdjango.entries.codec import decode_apply_result
-from raftdjango.entries.commands import ApplyResultKind
-from raftdjango.entries.immutable import immutable
+from raftdjango.formats.entries.codec import decode_apply_result
+from raftdjango.formats.entries.commands import ApplyResultKind
+from raftdjango.formats.entries.immutable import immutable
 
 
 @immutable

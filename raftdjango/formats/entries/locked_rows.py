@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgpack  # type: ignore[import-untyped]
 from google.protobuf.message import DecodeError
 
-from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries.errors import MalformedCommand
-from raftdjango.entries.rows import pack_row, unpack_row, unpack_rows
+from raftdjango.formats.entries import entry_pb2 as pb
+from raftdjango.formats.entries.errors import MalformedCommand
+from raftdjango.formats.entries.rows import pack_row, unpack_row, unpack_rows
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
-    from raftdjango.sql.values import Row
+    from raftdjango.formats.sql.values import Row
 
 _WRITE_FIELDS = frozenset(
     {

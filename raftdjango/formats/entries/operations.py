@@ -7,8 +7,8 @@ from itertools import groupby, repeat
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries.commands import (
+from raftdjango.formats.entries import entry_pb2 as pb
+from raftdjango.formats.entries.commands import (
     STAGED_COLUMNS_MAX,
     BlindDelete,
     BlindInsert,
@@ -24,8 +24,8 @@ from raftdjango.entries.commands import (
     Update,
     ValidatedRead,
 )
-from raftdjango.entries.errors import MalformedCommand
-from raftdjango.entries.rows import (
+from raftdjango.formats.entries.errors import MalformedCommand
+from raftdjango.formats.entries.rows import (
     DIGEST_BYTES,
     PARAMETERS_MAX,
     iterate_batches,
@@ -34,12 +34,12 @@ from raftdjango.entries.rows import (
     unpack_row,
     unpack_rows,
 )
-from raftdjango.sql.values import INTEGER_MAX
+from raftdjango.formats.sql.values import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from raftdjango.sql.values import Row, Value
+    from raftdjango.formats.sql.values import Row, Value
 
 # These constants are cached here because an attribute lookup on the generated class takes almost as
 # long as encoding a row.

@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 import msgpack  # type: ignore[import-untyped]
 
-from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries.errors import MalformedCommand
+from raftdjango.formats.entries import entry_pb2 as pb
+from raftdjango.formats.entries.errors import MalformedCommand
 
 _TAG = bytes([pb.Command.PROPOSAL_ID_FIELD_NUMBER << 3 | 2])
 _SIZE_BYTES = 4

@@ -6,8 +6,8 @@ from enum import Enum, auto
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries.locked_rows import body_field, is_write
+from raftdjango.formats.entries import entry_pb2 as pb
+from raftdjango.formats.entries.locked_rows import body_field, is_write
 
 
 class Effect(Enum):

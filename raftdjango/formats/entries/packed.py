@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries import operations
-from raftdjango.entries.commands import WHERE_FORMAT_VERSION, Operation
+from raftdjango.formats.entries import entry_pb2 as pb
+from raftdjango.formats.entries import operations
+from raftdjango.formats.entries.commands import WHERE_FORMAT_VERSION, Operation
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from raftdjango.entries.commands import Table, WriteSet
+    from raftdjango.formats.entries.commands import Table, WriteSet
 
 OBJECTS_MAX = 100_000
 """Maximum number of operations to keep as Python objects. Larger write-sets stay encoded."""

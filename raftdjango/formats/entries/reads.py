@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries.commands import Query, Reads
-from raftdjango.entries.errors import MalformedCommand
-from raftdjango.entries.rows import (
+from raftdjango.formats.entries import entry_pb2 as pb
+from raftdjango.formats.entries.commands import Query, Reads
+from raftdjango.formats.entries.errors import MalformedCommand
+from raftdjango.formats.entries.rows import (
     COLUMNS_MAX,
     DIGEST_BYTES,
     PARAMETERS_MAX,
     pack_row,
     unpack_row,
 )
-from raftdjango.sql.determinism import is_deterministic_query
-from raftdjango.sql.values import INTEGER_MAX
+from raftdjango.formats.sql.determinism import is_deterministic_query
+from raftdjango.formats.sql.values import INTEGER_MAX
 
 
 def encode(reads: Reads, message: pb.Reads) -> None:

@@ -11,15 +11,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries.commands import Insert, Statement, Update
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.raw_text import RawText
+from raftdjango.formats.entries.commands import Insert, Statement, Update
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.raw_text import RawText
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftdjango.entries.commands import Delete, Pins, Table
-    from raftdjango.sql.values import Value
+    from raftdjango.formats.entries.commands import Delete, Pins, Table
+    from raftdjango.formats.sql.values import Value
 
 
 def row_statement(change: Insert | Update | Delete, conflict_clause: str, pins: Pins) -> Statement:

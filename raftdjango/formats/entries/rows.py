@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack  # type: ignore[import-untyped]
 
-from raftdjango.entries.errors import MalformedCommand
-from raftdjango.sql.values import INTEGER_MAX, STORAGE_TYPES, storage_row
+from raftdjango.formats.entries.errors import MalformedCommand
+from raftdjango.formats.sql.values import INTEGER_MAX, STORAGE_TYPES, storage_row
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from raftdjango.sql.values import Row, Value
+    from raftdjango.formats.sql.values import Row, Value
 
 COLUMNS_MAX = 32_767
 """Maximum number of columns that SQLite allows in a table."""

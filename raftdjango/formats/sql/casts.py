@@ -8,8 +8,8 @@ or DELETE as a blind write.
 
 from __future__ import annotations
 
-from raftdjango.sql.determinism import ARITHMETIC
-from raftdjango.sql.tokenizer import Token, TokenKind, tokenize
+from raftdjango.formats.sql.determinism import ARITHMETIC
+from raftdjango.formats.sql.tokenizer import Token, TokenKind, tokenize
 
 BY_COLUMN = "by column"
 """Marks a parameter that is converted according to the affinity of the corresponding column."""

@@ -11,14 +11,14 @@ from enum import Enum
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.sql.quoting import unquote
-from raftdjango.sql.schema import fold_case
-from raftdjango.sql.tokenizer import NO_TOKEN, QUOTED_NAME_PATTERN, tokenize
+from raftdjango.formats.sql.quoting import unquote
+from raftdjango.formats.sql.schema import fold_case
+from raftdjango.formats.sql.tokenizer import NO_TOKEN, QUOTED_NAME_PATTERN, tokenize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.sql.tokenizer import Token
+    from raftdjango.formats.sql.tokenizer import Token
 
 
 class StatementKind(Enum):

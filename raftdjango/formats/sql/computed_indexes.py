@@ -18,8 +18,8 @@ from __future__ import annotations
 import sqlite3
 from typing import TYPE_CHECKING
 
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fetch_all
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import fetch_all
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

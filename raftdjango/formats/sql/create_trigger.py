@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from raftdjango.sql.tokenizer import NO_TOKEN, Token, tokenize
+from raftdjango.formats.sql.tokenizer import NO_TOKEN, Token, tokenize
 
 _STATEMENT_KEYWORDS = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "SELECT", "WITH"})
 

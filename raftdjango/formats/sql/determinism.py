@@ -25,13 +25,13 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from raftdjango.sql.tokenizer import NO_TOKEN, Token, TokenKind, tokenize
-from raftdjango.sql.values import converts_exactly
+from raftdjango.formats.sql.tokenizer import NO_TOKEN, Token, TokenKind, tokenize
+from raftdjango.formats.sql.values import converts_exactly
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from raftdjango.sql.values import Row
+    from raftdjango.formats.sql.values import Row
 
 _Clause = tuple[str, list[Token]]
 """A quoted column name and the tokens of its new value. For a condition, see `WHERE_CLAUSE`."""

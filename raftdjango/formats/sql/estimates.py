@@ -6,7 +6,7 @@ import sqlite3
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.sql.quoting import quote
+from raftdjango.formats.sql.quoting import quote
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

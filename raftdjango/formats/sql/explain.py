@@ -6,8 +6,8 @@ import itertools
 import sqlite3
 from typing import TYPE_CHECKING, Any, Protocol
 
-from raftdjango.sql.pinning import PINNED_FUNCTIONS
-from raftdjango.sql.tokenizer import tokenize
+from raftdjango.formats.sql.pinning import PINNED_FUNCTIONS
+from raftdjango.formats.sql.tokenizer import tokenize
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -15,10 +15,10 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.machine.memory import available_memory
-from raftdjango.sql.computed_indexes import computed_indexes
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import names
+from raftdjango.formats.sql.computed_indexes import computed_indexes
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import names
+from raftdjango.utils.memory import available_memory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator

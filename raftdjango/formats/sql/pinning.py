@@ -20,13 +20,13 @@ from hashlib import blake2b
 from itertools import chain, pairwise
 from typing import TYPE_CHECKING, Any, Protocol
 
-from raftdjango.sql.tokenizer import NO_TOKEN, TokenKind, tokenize
-from raftdjango.sql.values import evaluate
+from raftdjango.formats.sql.tokenizer import NO_TOKEN, TokenKind, tokenize
+from raftdjango.formats.sql.values import evaluate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.sql.tokenizer import Token
+    from raftdjango.formats.sql.tokenizer import Token
 
 RANDOM_BYTES_MAX = 1_000_000_000
 _RANDOM_BLOCK_BYTES = 64

@@ -15,8 +15,8 @@ from itertools import groupby
 from string import ascii_lowercase, ascii_uppercase
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.tokenizer import has_keyword, tokenize
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.tokenizer import has_keyword, tokenize
 
 if TYPE_CHECKING:
     import sqlite3

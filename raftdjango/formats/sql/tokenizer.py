@@ -14,7 +14,7 @@ from enum import Enum
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.sql.quoting import unquote
+from raftdjango.formats.sql.quoting import unquote
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,14 +11,14 @@ import sqlite3
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fetch_all
-from raftdjango.sql.tokenizer import tokenize
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import fetch_all
+from raftdjango.formats.sql.tokenizer import tokenize
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from raftdjango.sql.tokenizer import Token
+    from raftdjango.formats.sql.tokenizer import Token
 
 DETERMINISTIC_MODULES = frozenset({"fts3", "fts4", "fts4aux", "fts5", "fts5vocab"})
 """Virtual table modules that produce the same rows on every node, given the same statements."""

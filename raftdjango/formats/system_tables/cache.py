@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import ChangeWhere, Statement, Table
-from raftdjango.sql.schema import read_table
+from raftdjango.formats.entries import ChangeWhere, Statement, Table
+from raftdjango.formats.sql.schema import read_table
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.entries import Operation
-    from raftdjango.sql.schema import TableDefinition
+    from raftdjango.formats.entries import Operation
+    from raftdjango.formats.sql.schema import TableDefinition
 
 SCHEMA = (
     # `value` is the last column, so that SQLite can read the others without loading a large value.

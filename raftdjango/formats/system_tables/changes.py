@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.sql.schema import fold_case
-from raftdjango.system_tables.schema import CHANGES
+from raftdjango.formats.sql.schema import fold_case
+from raftdjango.formats.system_tables.schema import CHANGES
 
 if TYPE_CHECKING:
     import sqlite3

@@ -1,6 +1,7 @@
 """Read the system tables that store subscriptions and recorded row changes.
 
-The changes are written by `applier/change_recorder.py` and deleted by `applier/subscriptions.py`.
+The changes are written by `node/applier/change_recorder.py` and deleted by
+`node/applier/subscriptions.py`.
 """
 
 from __future__ import annotations
@@ -9,14 +10,14 @@ from contextlib import closing
 from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from raftdjango.entries.rows import COLUMNS_MAX, unpack_rows
-from raftdjango.sql.schema import fetch_all, fold_case, has_table
-from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION
+from raftdjango.formats.entries.rows import COLUMNS_MAX, unpack_rows
+from raftdjango.formats.sql.schema import fetch_all, fold_case, has_table
+from raftdjango.formats.system_tables.schema import EVENT, SUBSCRIPTION
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.entries import Row
+    from raftdjango.formats.entries import Row
 
     Parent = tuple[str, str, str]
     """An item of `Subscribe.parents`."""

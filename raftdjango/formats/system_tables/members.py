@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import MemberRole
+from raftdjango.formats.entries import MemberRole
 
 if TYPE_CHECKING:
     import sqlite3

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import FORMAT_VERSION, ApplyResult, decode_apply_result
-from raftdjango.entries.immutable import immutable
-from raftdjango.sql.schema import fetch_all, fold_case, has_table, names
-from raftdjango.system_tables.errors import EnvironmentFault
+from raftdjango.formats.entries import FORMAT_VERSION, ApplyResult, decode_apply_result
+from raftdjango.formats.entries.immutable import immutable
+from raftdjango.formats.sql.schema import fetch_all, fold_case, has_table, names
+from raftdjango.formats.system_tables.errors import EnvironmentFault
 
 if TYPE_CHECKING:
     import sqlite3

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.system_tables.schema import project_tables_and_views
-from raftdjango.system_tables.transient import existing_transient_tables
+from raftdjango.formats.system_tables.schema import project_tables_and_views
+from raftdjango.formats.system_tables.transient import existing_transient_tables
 
 if TYPE_CHECKING:
     import sqlite3

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import sqlite3
 
-from raftdjango.sql.schema import fetch_all, fold_case, has_table
-from raftdjango.system_tables.schema import TABLES
+from raftdjango.formats.sql.schema import fetch_all, fold_case, has_table
+from raftdjango.formats.system_tables.schema import TABLES
 
 OWN_TABLES = (
     *TABLES,

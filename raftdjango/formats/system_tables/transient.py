@@ -9,14 +9,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import Statement
-from raftdjango.sql.schema import has_table
-from raftdjango.system_tables.cache import CACHE_TABLES, existing_cache_tables, is_cache_operation
+from raftdjango.formats.entries import Statement
+from raftdjango.formats.sql.schema import has_table
+from raftdjango.formats.system_tables.cache import (
+    CACHE_TABLES,
+    existing_cache_tables,
+    is_cache_operation,
+)
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.entries import Operation
+    from raftdjango.formats.entries import Operation
 
 CHANNEL_TABLE = "raft_channel_message"
 TRANSIENT_TABLES = (*CACHE_TABLES, CHANNEL_TABLE)

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftdjango.wire.certificate_names import DERIVED_AUTHORITY, PEER_NAME
+from raftdjango.formats.wire.certificate_names import DERIVED_AUTHORITY, PEER_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

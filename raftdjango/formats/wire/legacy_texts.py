@@ -3,8 +3,8 @@
 Do not reword anything in this module, and do not add to it. If a decision needs information from
 another process, send a code or a field along with the message.
 
-The other fixed texts are the messages of apply results (see `applier/__init__.py`) and the markers
-that `raftdjango.celery` stores in `Message.error` or sends to systemd.
+The other fixed texts are the messages of apply results (see `node/applier/__init__.py`) and the
+markers that `raftdjango.celery` stores in `Message.error` or sends to systemd.
 """
 
 from __future__ import annotations

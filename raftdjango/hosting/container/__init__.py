@@ -32,7 +32,7 @@ restoring.py    pauses the containers for `raftdjango restore` and `import`
 The supervising process must keep the raftnode running even if the project's code is broken, so a
 short-lived child process does everything that needs this code:
 
-verdict.py      defines that process's input and output
+inquiry.py      defines that process's input and output
 starting.py     describes the services, and runs the system checks
 migrating.py    migrates, or explains why the release must not run
 """

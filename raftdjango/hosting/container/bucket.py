@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, NoReturn
 
-from raftdjango.archive import markers
-from raftdjango.archive.errors import FileLeftBehind
-from raftdjango.archive.markers import Marker, Ownership, Takeover
-from raftdjango.fileio.locations import LocationError
+from raftdjango.formats.archive import markers
+from raftdjango.formats.archive.errors import FileLeftBehind
+from raftdjango.formats.archive.markers import Marker, Ownership, Takeover
 from raftdjango.hosting.container.decision import PREVIOUS_DOMAIN_VARIABLE, Bucket
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files.locations import LocationError
 
 if TYPE_CHECKING:
     from raftdjango.hosting.container.machine import Machine

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 from django.conf import settings
 from django.db import Error, connections
 
+from raftdjango.backends.node_client import kept_connections
 from raftdjango.backends.sqlite3.reuse import idle_connections
-from raftdjango.client import kept_connections
 from raftdjango.conf import (
     AWAIT_ALL_VARIABLE,
     CLAIM_FILE_VARIABLE,
@@ -29,15 +29,15 @@ from raftdjango.conf import (
     get_settings,
     raw_settings,
 )
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.on_demand_files import FileLock
-from raftdjango.fileio import unsynced
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.on_demand_files import FileLock
 from raftdjango.hosting.container import bucket, maintenance, records
 from raftdjango.hosting.container.beat import BeatDelegation
 from raftdjango.hosting.container.control import IDLE_VARIABLE, Control, Stop, is_idle
 from raftdjango.hosting.container.coordinator import Coordinator
 from raftdjango.hosting.container.files import FileWatcher
 from raftdjango.hosting.container.gate import Gate
+from raftdjango.hosting.container.inquiry import CLAIM_OPTION, RUN
 from raftdjango.hosting.container.jobs import Timer
 from raftdjango.hosting.container.linger import Linger
 from raftdjango.hosting.container.machine import Machine
@@ -45,16 +45,16 @@ from raftdjango.hosting.container.pause import Level
 from raftdjango.hosting.container.process_one import STOP_SIGNALS
 from raftdjango.hosting.container.supervisor import Process, Service, Supervisor, log
 from raftdjango.hosting.container.variables import check_variables
-from raftdjango.hosting.container.verdict import CLAIM_OPTION, RUN
 from raftdjango.hosting.container.volume import ownership_file, prepare_volume
-from raftdjango.machine.allocator import freeze_heap, use_one_arena
-from raftdjango.messages.advice import CONTAINER
 from raftdjango.ops import archive_claim
 from raftdjango.ops.alerts import monitor
 from raftdjango.ops.autobackup import scheduler
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.container import Phase, State, run_directory
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.advice import CONTAINER
+from raftdjango.utils.allocator import freeze_heap, use_one_arena
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
     import socket

@@ -22,16 +22,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 from raftdjango.conf import get_settings
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.on_demand_files import FileLock, is_locked
-from raftdjango.fileio import durable, unsynced
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.on_demand_files import FileLock, is_locked
 from raftdjango.hosting.container import maintenance, wakeups
+from raftdjango.hosting.container.inquiry import MARKER_OPTION, RUN, STOPPED_OPTION
 from raftdjango.hosting.container.process_one import STOP_SIGNALS
 from raftdjango.hosting.container.supervisor import Service, Supervisor, log
-from raftdjango.hosting.container.verdict import MARKER_OPTION, RUN, STOPPED_OPTION
-from raftdjango.machine.polling import polling
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.container import Phase, State, run_directory
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.polling import polling
 
 if TYPE_CHECKING:
     import socket

@@ -9,20 +9,20 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.client import retirement
+from raftdjango.backends.node_client import retirement
 from raftdjango.conf import get_settings, main_alias
-from raftdjango.fileio import unsynced
 from raftdjango.hosting.container import pause, records
 from raftdjango.hosting.container.decision import CHECKING, Decision
+from raftdjango.hosting.container.inquiry import OPTION, RUN, Inquiry, Verdict
 from raftdjango.hosting.container.pause import Level
 from raftdjango.hosting.container.supervisor import log
-from raftdjango.hosting.container.verdict import OPTION, RUN, Inquiry, Verdict
 from raftdjango.hosting.container.volume import ownership_file
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.health.container import Phase, run_directory
 from raftdjango.ops.health.release_fit import read_site_records
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.restore.outcome import Outcome
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -2,10 +2,11 @@
 
 A site that has lost its volumes looks exactly like a preview environment that has inherited
 production's variables. A running site therefore refreshes a marker in the archive, whose name
-contains the site's domain (see `archive/markers.py`). An empty cluster takes over another cluster's
-archive only if the domain is its own, it has watched the marker without ever seeing it change, and
-the platform does not call it a preview. In any other case, the operator must say so. A cluster that
-has run beside the site is no replacement for it, however long the site is silent afterward.
+contains the site's domain (see `formats/archive/markers.py`). An empty cluster takes over another
+cluster's archive only if the domain is its own, it has watched the marker without ever seeing it
+change, and the platform does not call it a preview. In any other case, the operator must say so. A
+cluster that has run beside the site is no replacement for it, however long the site is silent
+afterward.
 
 The raftnode and the backups write nothing there until this machine has *claimed* the location. The
 claim is a file on the volume. It holds only for one domain, because a staging site may start with a
@@ -24,14 +25,14 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import markers
-from raftdjango.messages.advice import CONTAINER
+from raftdjango.formats.archive import markers
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops import site_locations
 from raftdjango.ops.text.times import format_time
+from raftdjango.utils.advice import CONTAINER
 
 if TYPE_CHECKING:
-    from raftdjango.archive.missing_writes import Finding
+    from raftdjango.formats.archive.missing_writes import Finding
     from raftdjango.ops.site_locations import Occupant
 
 WAIT_S = 60.0

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING
 
 from django.conf import settings
 
-from raftdjango.fileio import ignore_rules, unsynced
-from raftdjango.fileio.ignore_rules import DOCKER_IGNORE_FILES, GITIGNORE, KEPT_COMMENT
 from raftdjango.hosting.container.supervisor import log
 from raftdjango.hosting.container.volume import is_temporary
-from raftdjango.machine.wall_clock import wall_time
 from raftdjango.ops.health.container_files import FileReport
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.files import ignore_rules, unsynced
+from raftdjango.utils.files.ignore_rules import DOCKER_IGNORE_FILES, GITIGNORE, KEPT_COMMENT
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import markers
+from raftdjango.formats.archive import markers
 from raftdjango.hosting.container.bucket import is_preview_of_volume
 from raftdjango.hosting.container.decision import RECLAIM_VARIABLE, Action, Facts, decide
 
 if TYPE_CHECKING:
-    from raftdjango.archive.missing_writes import Finding
+    from raftdjango.formats.archive.missing_writes import Finding
     from raftdjango.hosting.container.decision import Bucket, Decision
     from raftdjango.hosting.container.machine import Machine
 

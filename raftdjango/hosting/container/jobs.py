@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 from django.utils import timezone
 
 from raftdjango.conf import get_settings
-from raftdjango.data_dir import layout
-from raftdjango.fileio import durable
+from raftdjango.formats.data_dir import layout
 from raftdjango.hosting.container.supervisor import Process, describe_exit, log
-from raftdjango.machine.wall_clock import wall_time
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS
 from raftdjango.ops.cron.schedule import Schedule
+from raftdjango.utils.files import durable
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from raftdjango.hosting.container.supervisor import Service

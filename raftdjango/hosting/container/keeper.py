@@ -8,16 +8,16 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import markers
 from raftdjango.exceptions import ReplicationError
-from raftdjango.fileio.locations import LocationError
+from raftdjango.formats.archive import markers
 from raftdjango.hosting.container import bucket
 from raftdjango.hosting.container.decision import Action, Bucket, decide
 from raftdjango.hosting.container.gate import gather_facts
-from raftdjango.messages.advice import CONTAINER
 from raftdjango.node.status.summary import join_names
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable
+from raftdjango.utils.advice import CONTAINER
+from raftdjango.utils.files.locations import LocationError
 
 if TYPE_CHECKING:
     from raftdjango.hosting.container.machine import Machine

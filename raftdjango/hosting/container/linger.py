@@ -23,17 +23,17 @@ from django.db import Error
 
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.consistency import local
+from raftdjango.formats.wire.status import MemberState
 from raftdjango.hosting.container import records
 from raftdjango.hosting.container.supervisor import log
-from raftdjango.machine.wall_clock import wall_time
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.health.status import Unreachable, get_status
-from raftdjango.wire.status import MemberState
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from raftdjango.wire.status import Status
+    from raftdjango.formats.wire.status import Status
 
 LINGER_VARIABLE = "RAFTDJANGO_LINGER_S"
 STOPPING = "stopping:"

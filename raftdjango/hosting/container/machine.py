@@ -19,16 +19,15 @@ from typing import TYPE_CHECKING
 from django.db import Error
 
 from raftcore.quorum import majority
-from raftdjango.archive import open_archive
-from raftdjango.archive.markers import own_domain
-from raftdjango.archive.missing_writes import read_findings
-from raftdjango.client import kept_connections
+from raftdjango.backends.node_client import kept_connections
 from raftdjango.conf import backed_up_aliases, database_path, get_settings, group_of, main_alias
 from raftdjango.consistency import local
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.claim_files import ClaimFiles, wall_clock
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.privacy import open_private_location
+from raftdjango.formats.archive import open_archive
+from raftdjango.formats.archive.markers import own_domain
+from raftdjango.formats.archive.missing_writes import read_findings
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.claim_files import ClaimFiles, wall_clock
+from raftdjango.formats.system_tables.schema import read_state
 from raftdjango.hosting.container import records
 from raftdjango.hosting.container.decision import Bucket
 from raftdjango.hosting.container.preview import describe_preview
@@ -38,15 +37,16 @@ from raftdjango.ops.health.container import run_directory
 from raftdjango.ops.health.overview import probe_peers
 from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.ops.local_node import node_client
-from raftdjango.system_tables.schema import read_state
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.privacy import open_private_location
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftdjango.archive.missing_writes import Finding
-    from raftdjango.fileio.locations import Location
+    from raftdjango.formats.archive.missing_writes import Finding
+    from raftdjango.formats.wire.status import Status
     from raftdjango.ops.site_locations import Occupant
-    from raftdjango.wire.status import Status
+    from raftdjango.utils.files.locations import Location
 
 STATUS_TIMEOUT_S = 3.0
 RESTORE = ["restore", "latest", "--local", "--hold-tasks", "--yes", "--if-empty"]

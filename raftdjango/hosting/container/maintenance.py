@@ -18,8 +18,8 @@ import sys
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.on_demand_files import FileLock, is_locked
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.on_demand_files import FileLock, is_locked
 from raftdjango.hosting.container.supervisor import Service
 
 if TYPE_CHECKING:

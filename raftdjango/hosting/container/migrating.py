@@ -30,6 +30,7 @@ from raftdjango.conf import (
     replicated_aliases,
 )
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, ReplicationError
+from raftdjango.formats.system_tables.site_tables import DROPS_REVOKED
 from raftdjango.hosting.container import pause, records
 from raftdjango.hosting.container.records import CUTOVER, RELEASE
 from raftdjango.hosting.container.supervisor import log
@@ -39,27 +40,26 @@ from raftdjango.hosting.cutover import records as cutover_records
 from raftdjango.hosting.deploy.gap_text import describe_gaps
 from raftdjango.hosting.deploy.plan_text import describe_steps, warn_about_change_tasks
 from raftdjango.hosting.deploy.remote.cutover_command import Fit
-from raftdjango.machine.polling import polling
-from raftdjango.management.migration_lease import migration_lock
-from raftdjango.messages.advice import CONTAINER
-from raftdjango.migration_analysis import pending
-from raftdjango.migration_analysis.databases import migrated_aliases, read_states
-from raftdjango.migration_analysis.history import load_files
-from raftdjango.migration_analysis.reports import abbreviate, to_set
-from raftdjango.migration_analysis.schema import managed_tables, tables_of
+from raftdjango.integration.migration_analysis import pending
+from raftdjango.integration.migration_analysis.databases import migrated_aliases, read_states
+from raftdjango.integration.migration_analysis.history import load_files
+from raftdjango.integration.migration_analysis.reports import abbreviate, to_set
+from raftdjango.integration.migration_analysis.schema import managed_tables, tables_of
+from raftdjango.integration.migration_lease import migration_lock
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health import release_fit
 from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.ops.restore.site_sources import format_backup_undo
 from raftdjango.settings.deploy import deploy_settings
-from raftdjango.system_tables.site_tables import DROPS_REVOKED
+from raftdjango.utils.advice import CONTAINER
+from raftdjango.utils.polling import polling
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftdjango.hosting.container.verdict import Inquiry
+    from raftdjango.hosting.container.inquiry import Inquiry
     from raftdjango.hosting.deploy.remote.cutover_command import CutoverJob, CutoverResult
-    from raftdjango.migration_analysis.reports import PendingReport, Step
+    from raftdjango.integration.migration_analysis.reports import PendingReport, Step
 
 DOWNTIME_VARIABLE = "RAFTDJANGO_ALLOW_DOWNTIME"
 DROP_VARIABLE = "RAFTDJANGO_ALLOW_DROP"

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.hosting.container import linger
 from raftdjango.hosting.container.control import Control, is_idle
-from raftdjango.messages.advice import CONTAINER, HERE
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.overview import get_command_overview, probe_peers
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.advice import CONTAINER, HERE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

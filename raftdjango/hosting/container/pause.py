@@ -29,9 +29,8 @@ from django.db import Error, connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import get_settings, main_alias
-from raftdjango.data_dir import layout
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.fileio import durable
+from raftdjango.formats.data_dir import layout
 from raftdjango.hosting.container import records
 from raftdjango.hosting.container.records import ANSWER, BUSY, REQUEST
 from raftdjango.node.status.summary import join_names
@@ -39,6 +38,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import outcome
 from raftdjango.ops.restore.outcome import Outcome
 from raftdjango.transaction import atomic_retry
+from raftdjango.utils.files import durable
 
 if TYPE_CHECKING:
     from collections.abc import Collection

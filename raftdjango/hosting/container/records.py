@@ -27,11 +27,11 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 
-from raftdjango.client import kept_connections
+from raftdjango.backends.node_client import kept_connections
 from raftdjango.conf import main_alias
-from raftdjango.sql.integrity import may_be_corruption
-from raftdjango.sql.schema import has_table
-from raftdjango.system_tables.site_tables import (
+from raftdjango.formats.sql.integrity import may_be_corruption
+from raftdjango.formats.sql.schema import has_table
+from raftdjango.formats.system_tables.site_tables import (
     CONTAINER_TABLE,
     CREATE_CONTAINER_TABLE,
     has_site_tables,

@@ -9,15 +9,12 @@ from typing import TYPE_CHECKING, ClassVar
 from django.db import DatabaseError, Error
 from django.db.models import Max
 
-from raftdjango.applier import open_for_editing
 from raftdjango.conf import get_settings, main_alias
-from raftdjango.fileio.locations import LocationError
 from raftdjango.hosting.container import bucket, decision, pause, records
 from raftdjango.hosting.container.machine import Machine
 from raftdjango.locks import lock_database_alias
-from raftdjango.machine.polling import polling
-from raftdjango.machine.wall_clock import wall_time
 from raftdjango.models import JobRun
+from raftdjango.node.applier import open_for_editing
 from raftdjango.ops import archive_claim
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -26,9 +23,12 @@ from raftdjango.ops.health.container import Phase, State
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.restore import pauses, procedure
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.files.locations import LocationError
+from raftdjango.utils.polling import polling
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
-    from raftdjango.archive.markers import Takeover
+    from raftdjango.formats.archive.markers import Takeover
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.restore.listener import RestoreListener
     from raftdjango.ops.restore.plan import Replacement, ReplacementPlan

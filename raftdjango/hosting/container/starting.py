@@ -13,22 +13,22 @@ from django.core.management import CommandError, call_command
 from django.db import Error
 
 from raftdjango.conf import DEPLOYING_VARIABLE, get_settings
-from raftdjango.fileio import durable, unsynced
 from raftdjango.hosting.container import bucket, migrating, records
+from raftdjango.hosting.container.inquiry import Verdict
 from raftdjango.hosting.container.machine import Machine
 from raftdjango.hosting.container.supervisor import log
-from raftdjango.hosting.container.verdict import Verdict
 from raftdjango.hosting.container.volume import find_abandoned_queue, find_unprotected_data
 from raftdjango.hosting.cutover.loading import load_project
 from raftdjango.hosting.systemd.celery_needs import SERVICE_MODULE
 from raftdjango.hosting.systemd.files import graceful_signal
 from raftdjango.hosting.systemd.project import inspect_project, required_directories
-from raftdjango.migration_analysis.reports import MigrationProblem
+from raftdjango.integration.migration_analysis.reports import MigrationProblem
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.files import durable, unsynced
 
 if TYPE_CHECKING:
-    from raftdjango.hosting.container.verdict import Inquiry
+    from raftdjango.hosting.container.inquiry import Inquiry
     from raftdjango.hosting.systemd.project import Project
 
 

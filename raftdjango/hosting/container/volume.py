@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.conf import settings as django_settings
 from django.db import connections
 
-from raftdjango.checks.local_state import local_file_fields
 from raftdjango.conf import database_path, get_settings, replicated_aliases
-from raftdjango.data_dir import layout
-from raftdjango.fileio import durable
-from raftdjango.fileio.locations import is_alias
+from raftdjango.formats.data_dir import layout
 from raftdjango.hosting.container import user
 from raftdjango.hosting.deploy.remote.layout import HUEY, find_huey_path
+from raftdjango.integration.checks.local_state import local_file_fields
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.container import run_directory
 from raftdjango.settings.data_paths import FORMER_HUEY_PATH
+from raftdjango.utils.files import durable
+from raftdjango.utils.files.locations import is_alias
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

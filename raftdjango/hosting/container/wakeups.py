@@ -12,7 +12,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio import unsynced
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
     from pathlib import Path

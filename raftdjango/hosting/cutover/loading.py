@@ -10,9 +10,9 @@ from django.db import DatabaseError, connections
 from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
-from raftdjango.machine.allocator import freeze_heap, skip_final_collection
-from raftdjango.migration_analysis.history import load_files
+from raftdjango.integration.migration_analysis.history import load_files
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.allocator import freeze_heap, skip_final_collection
 
 
 def load_project(celery_app: str) -> None:

@@ -26,7 +26,7 @@ from raftdjango.conf import RELEASE_VARIABLE, backed_up_aliases, main_alias, rep
 from raftdjango.exceptions import ReplicationError
 from raftdjango.hosting.cutover import records, restore_points
 from raftdjango.hosting.deploy.remote.cutover_command import Fit
-from raftdjango.management.migration_lease import migration_lock
+from raftdjango.integration.migration_lease import migration_lock
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from raftdjango.hosting.deploy.remote.cutover_command import CutoverJob, CutoverResult
-    from raftdjango.migration_analysis.reports import Step
+    from raftdjango.integration.migration_analysis.reports import Step
 
 
 def reverse(job: CutoverJob) -> None:

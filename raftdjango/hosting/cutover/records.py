@@ -2,7 +2,7 @@
 
 The tables are not models, because a cutover needs them before it has applied any migration. Each
 database has its own list of retired releases, so that the list and the migration reach a machine in
-the right order. `client/retirement.py` reads that list.
+the right order. `backends/node_client/retirement.py` reads that list.
 """
 
 # ruff: noqa: S608 - Only constants are interpolated into the SQL.
@@ -14,11 +14,15 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
+from raftdjango.backends.node_client.consistency_scopes import unchecked
+from raftdjango.backends.node_client.retirement import (
+    CREATE_CUTOVER_TABLE,
+    CREATE_RETIRED_TABLE,
+    skipped_id,
+)
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.client.consistency_scopes import unchecked
-from raftdjango.client.retirement import CREATE_CUTOVER_TABLE, CREATE_RETIRED_TABLE, skipped_id
 from raftdjango.conf import main_alias
-from raftdjango.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
+from raftdjango.formats.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
 from raftdjango.transaction import atomic_retry
 
 if TYPE_CHECKING:

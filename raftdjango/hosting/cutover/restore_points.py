@@ -11,13 +11,13 @@ from django.db import connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import database_path, get_settings, group_of
-from raftdjango.data_dir.undo_backups import new_undo_backup, undo_backups
-from raftdjango.fileio import durable
-from raftdjango.fileio.progress import no_progress
+from raftdjango.formats.data_dir.undo_backups import new_undo_backup, undo_backups
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.health.audit_trail import has_failed_rehearsal
 from raftdjango.ops.health.status import get_status
 from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
+from raftdjango.utils.files import durable
+from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
     from pathlib import Path

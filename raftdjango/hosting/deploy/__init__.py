@@ -29,7 +29,7 @@ live_data.py      compares where the installed code and the release store data
 mixed_versions.py  lets raftdjango 0.9 work with later versions during an upgrade or a rollback
 migration_plan.py decides which migrations to apply or reverse
 extra_migrations.py  finds the applied migrations that the code is missing
-release_analysis.py  runs `raftdjango.migration_analysis` in a machine's releases
+release_analysis.py  runs `raftdjango.integration.migration_analysis` in a machine's releases
 plan_text.py      lists the migrations of a plan
 gap_text.py       describes the model changes that have no migration
 rollout.py        migrates, prepares the proxies, and checks the result

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 from django.conf import settings
 
-from raftdjango.checks.email_settings import SMTP_BACKEND, find_routes
 from raftdjango.conf import HEARTBEAT_VARIABLE
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote import mail_server
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import COMPUTER
+from raftdjango.integration.checks.email_settings import SMTP_BACKEND, find_routes
+from raftdjango.utils.advice import COMPUTER
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote import workers
-from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 from django.apps import apps
 from django.conf import settings
 
-from raftdjango.checks.lenient_settings import database_name_setting
 from raftdjango.conf import replicated_aliases
-from raftdjango.fileio.space import bytes_to_keep_free
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote.resources import measure_resources
-from raftdjango.machine.sizing import AUTO, MachineSize
+from raftdjango.integration.checks.lenient_settings import database_name_setting
+from raftdjango.utils.files.space import bytes_to_keep_free
+from raftdjango.utils.sizing import AUTO, MachineSize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -9,12 +9,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
-from raftdjango.wire.status import Health, MemberState
+from raftdjango.formats.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from raftdjango.wire.status import Status
+    from raftdjango.formats.wire.status import Status
 
     Statuses = Mapping[str, Status]
 

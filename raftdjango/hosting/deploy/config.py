@@ -12,20 +12,20 @@ from django.apps import apps
 from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.db import router
 
-from raftdjango.checks.lenient_settings import LenientSettings, database_name_setting
-from raftdjango.checks.middleware import find_middleware
-from raftdjango.checks.validators import NAME_PATTERN, is_loopback, url_problem
 from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.hosting.deploy.declared import check_build, check_jobs_and_processes
 from raftdjango.hosting.deploy.remote import command_lines
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.remote.site import HTTP_PORT, HTTPS_PORT, STATIC_LINKS, Site
-from raftdjango.manual import see_help
-from raftdjango.messages.advice import site_option
-from raftdjango.messages.upgrades import UPGRADE_STEPS
+from raftdjango.integration.checks.lenient_settings import LenientSettings, database_name_setting
+from raftdjango.integration.checks.middleware import find_middleware
+from raftdjango.integration.checks.validators import NAME_PATTERN, is_loopback, url_problem
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings.deploy import DeploySettings, deploy_settings
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.utils.advice import site_option
+from raftdjango.utils.manual import see_help
+from raftdjango.utils.upgrades import UPGRADE_STEPS
 
 SECRET_VARIABLE = "RAFTDJANGO_SECRET"  # noqa: S105
 BASE_PACKAGES = ("ca-certificates", "python3-venv", "tzdata")

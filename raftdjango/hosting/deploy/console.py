@@ -7,18 +7,18 @@ import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
-from raftdjango.messages.advice import site_option
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.text.escaping import escape_unprintable
+from raftdjango.utils.advice import site_option
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.ops.dialog import Dialog
+    from raftdjango.utils.files.progress import ProgressCallback
 
 R = TypeVar("R")
 

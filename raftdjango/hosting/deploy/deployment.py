@@ -48,10 +48,10 @@ from raftdjango.hosting.deploy.occupied_locations import OccupancyCheck
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.request import DeployRequest
 from raftdjango.hosting.deploy.rollout import Rollout, check_has_safe_order
-from raftdjango.messages.advice import COMPUTER
-from raftdjango.migration_analysis.reports import abbreviate
+from raftdjango.integration.migration_analysis.reports import abbreviate
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.settings.missing_variables import add_machine_advice
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.migration_analysis.reports import to_json, to_set
+from raftdjango.integration.migration_analysis.reports import to_json, to_set
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from raftdjango.migration_analysis.reports import Catalog, Key, Keys, PendingReport
+    from raftdjango.integration.migration_analysis.reports import Catalog, Key, Keys, PendingReport
 
 
 def find_extra(target: PendingReport, catalogs: Iterable[Catalog]) -> dict[str, set[Key]]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.migration_analysis.reports import abbreviate
+from raftdjango.integration.migration_analysis.reports import abbreviate
 
 if TYPE_CHECKING:
-    from raftdjango.migration_analysis.reports import Gap
+    from raftdjango.integration.migration_analysis.reports import Gap
 
 _PROBLEMS = {
     "missing": "The code needs {labels}, which {verb} be missing after the deploy.",

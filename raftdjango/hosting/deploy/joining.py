@@ -14,8 +14,8 @@ from raftdjango.hosting.deploy import cluster
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import activation, lifecycle, survey
 from raftdjango.hosting.deploy.rollout_context import OUTAGE_ADVICE, RolloutContext, wait_until
-from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

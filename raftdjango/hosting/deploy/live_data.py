@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import installed
 from raftdjango.hosting.deploy.remote.layout import DATA_DIR, HUEY, REPLICATED_PREFIX
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import instruction
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

@@ -28,7 +28,7 @@ from raftdjango.hosting.deploy import retained, rollback_variables
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.environment import PUBLIC_VARIABLES
 from raftdjango.hosting.deploy.remote import releases
-from raftdjango.migration_analysis.reports import abbreviate
+from raftdjango.integration.migration_analysis.reports import abbreviate
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:

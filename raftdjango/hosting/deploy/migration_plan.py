@@ -1,7 +1,8 @@
 """Decide which migrations a deploy applies or reverses, and whether running code tolerates them.
 
 The code to be deployed analyzes its pending migrations. If the databases also have migrations that
-this code is missing, a retained release analyzes those. See `raftdjango/migration_analysis/`.
+this code is missing, a retained release analyzes those. See
+`raftdjango/integration/migration_analysis/`.
 """
 
 from __future__ import annotations
@@ -16,9 +17,8 @@ from raftdjango.hosting.deploy.gap_text import describe_gaps
 from raftdjango.hosting.deploy.plan_text import describe_steps, warn_about_change_tasks
 from raftdjango.hosting.deploy.release_analysis import Releases
 from raftdjango.hosting.deploy.remote import analysis
-from raftdjango.manual import help_command
-from raftdjango.migration_analysis import extra as extra_analysis
-from raftdjango.migration_analysis.reports import (
+from raftdjango.integration.migration_analysis import extra as extra_analysis
+from raftdjango.integration.migration_analysis.reports import (
     MigrationProblem,
     abbreviate,
     format_keys,
@@ -26,13 +26,21 @@ from raftdjango.migration_analysis.reports import (
     to_set,
 )
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.migration_analysis.reports import ExtraReport, Gap, Key, Keys, Reversal, Step
+    from raftdjango.integration.migration_analysis.reports import (
+        ExtraReport,
+        Gap,
+        Key,
+        Keys,
+        Reversal,
+        Step,
+    )
 
 
 @dataclass

@@ -3,8 +3,8 @@
 Later versions derive their certificates from `SECRET`, and reject unencrypted peers. Before a
 deploy mixes the two, it therefore takes these steps:
 
-1. Every machine admits unencrypted peers again (see `data_dir/plain_peers.py`). An upgrade needs
-   this too, because its last machine may have to return to the previous release.
+1. Every machine admits unencrypted peers again (see `formats/data_dir/plain_peers.py`). An upgrade
+   needs this too, because its last machine may have to return to the previous release.
 2. The certificates that a deploy of 0.9 has issued are replaced with the derived certificates. The
    raftnodes and proxies of 0.9 read these files, so they stay in place for a rollback.
 
@@ -16,16 +16,16 @@ from __future__ import annotations
 from itertools import chain, product
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.deploy.console import errors_of, on_each
-from raftdjango.hosting.deploy.remote import installed, mixed_versions, proxy, releases
-from raftdjango.ops.errors import OperationAborted
-from raftdjango.wire.certificate_names import (
+from raftdjango.formats.wire.certificate_names import (
     DEPLOY_AUTHORITY,
     is_issued_by,
     is_managed,
     split_certificates,
 )
-from raftdjango.wire.releases import encrypts
+from raftdjango.formats.wire.releases import encrypts
+from raftdjango.hosting.deploy.console import errors_of, on_each
+from raftdjango.hosting.deploy.remote import installed, mixed_versions, proxy, releases
+from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence

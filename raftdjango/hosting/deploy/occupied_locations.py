@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING
 from raftdjango.hosting.deploy import environment
 from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.hosting.deploy.remote import cutover_command
-from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.site_locations import OWN_LOCATION_ADVICE, SETTINGS, describe
 from raftdjango.ops.site_record import is_production
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

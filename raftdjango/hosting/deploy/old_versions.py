@@ -12,12 +12,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango import __version__
+from raftdjango.formats.wire.releases import describe_mismatch, is_supported, upgrade_path
+from raftdjango.formats.wire.status import MemberState
 from raftdjango.hosting.deploy.config import CONVERSION_ADVICE
 from raftdjango.hosting.deploy.remote import installed
-from raftdjango.manual import help_command
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.wire.releases import describe_mismatch, is_supported, upgrade_path
-from raftdjango.wire.status import MemberState
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Collection

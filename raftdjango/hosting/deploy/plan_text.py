@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 from django.db import DEFAULT_DB_ALIAS
 
-from raftdjango.migration_analysis.reports import abbreviate
+from raftdjango.integration.migration_analysis.reports import abbreviate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from raftdjango.migration_analysis.reports import DatabaseState, Step
+    from raftdjango.integration.migration_analysis.reports import DatabaseState, Step
 
 MIGRATIONS_MAX = 10
 

@@ -1,4 +1,4 @@
-"""Run the functions of `raftdjango.migration_analysis` in the releases on a machine."""
+"""Run the functions of `raftdjango.integration.migration_analysis` in the releases on a machine."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from django.core.exceptions import ImproperlyConfigured
 
-from raftdjango import migration_analysis
 from raftdjango.hosting.deploy import old_versions
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import analysis, installed
-from raftdjango.migration_analysis import databases, history, pending
-from raftdjango.migration_analysis.reports import MigrationProblem
-from raftdjango.migration_analysis.schema import managed_tables
+from raftdjango.integration import migration_analysis
+from raftdjango.integration.migration_analysis import databases, history, pending
+from raftdjango.integration.migration_analysis.reports import MigrationProblem
+from raftdjango.integration.migration_analysis.schema import managed_tables
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -21,9 +21,11 @@ if TYPE_CHECKING:
 
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.remote.installed import Code
-    from raftdjango.migration_analysis.reports import Catalog, Gap, PendingReport
+    from raftdjango.integration.migration_analysis.reports import Catalog, Gap, PendingReport
 
 R = TypeVar("R")
+SENT_NAME = "_raftdjango_analysis"
+"""The name of the package in a release's Python, where it must not replace the release's own."""
 
 
 class Releases:
@@ -43,12 +45,7 @@ class Releases:
 
     def call(self, code: Code, function: Callable[..., R], *args: Any) -> R:
         """Call a function in a new Django process of the given code."""
-        request = {
-            "sources": _read_sources(),
-            "module": function.__module__,
-            "function": function.__name__,
-            "args": args,
-        }
+        request = make_request(function, *args)
         environment = parse_env_file(code["env_file"], str(self._machine.site.env_file))
         response = self._machine.call(analysis.run_script, code, environment, request)
         if "problem" in response:
@@ -129,10 +126,20 @@ def _check_local_migrations() -> None:
         ) from error
 
 
+def make_request(function: Callable[..., Any], *args: Any) -> dict[str, Any]:
+    """Return the request with which `remote/project_script.py` calls a function of the analysis."""
+    return {
+        "sources": _read_sources(),
+        "module": function.__module__.replace(migration_analysis.__name__, SENT_NAME),
+        "function": function.__name__,
+        "args": args,
+    }
+
+
 def _read_sources() -> dict[str, str]:
     sources = {}
     for file in files(migration_analysis).iterdir():
         if file.name.endswith(".py"):
-            name = f"{migration_analysis.__name__}.{file.name.removesuffix('.py')}"
+            name = f"{SENT_NAME}.{file.name.removesuffix('.py')}"
             sources[name.removesuffix(".__init__")] = file.read_text(encoding="utf-8")
     return sources

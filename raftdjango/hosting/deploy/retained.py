@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from raftdjango.hosting.deploy import old_versions
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote import proxy_config, releases, visitors
-from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

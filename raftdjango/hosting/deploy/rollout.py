@@ -40,8 +40,8 @@ from raftdjango.hosting.deploy.remote import (
     trial,
 )
 from raftdjango.hosting.deploy.rollout_context import OUTAGE_ADVICE, RolloutContext, wait_until
-from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

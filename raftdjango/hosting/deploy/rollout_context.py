@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote import activation, databases, releases
-from raftdjango.machine.polling import polling
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.advice import COMPUTER
+from raftdjango.utils.manual import help_command
+from raftdjango.utils.polling import polling
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

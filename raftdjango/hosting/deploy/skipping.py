@@ -1,7 +1,7 @@
 """Pause the machines that a deploy skips, until a later deploy includes them.
 
-The record is in the database (see `client/retirement.py`), so it reaches a machine that is down as
-soon as that machine returns.
+The record is in the database (see `backends/node_client/retirement.py`), so it reaches a machine
+that is down as soon as that machine returns.
 """
 
 from __future__ import annotations

@@ -15,10 +15,10 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.output import command_output
 from raftdjango.hosting.deploy.remote.system import quote_output
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.output import command_output
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote import cutover
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import COMPUTER
-from raftdjango.migration_analysis.reports import abbreviate
+from raftdjango.integration.migration_analysis.reports import abbreviate
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.times import format_time
+from raftdjango.utils.advice import COMPUTER
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.remote.cutover import RestorePoint
     from raftdjango.hosting.deploy.remote.survey import MachineState
     from raftdjango.hosting.deploy.request import DeployRequest
-    from raftdjango.migration_analysis.reports import Step
+    from raftdjango.integration.migration_analysis.reports import Step
 
 _KEEP_ADVICE = "If you are sure that the code works with them, add --keep-migrations."
 _ROLLING_ADVICE = "If you are sure that the running code works with them, add --rolling."

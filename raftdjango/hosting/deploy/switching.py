@@ -22,8 +22,8 @@ from raftdjango.hosting.deploy import restarts
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import activation, crashes, pausing, probes, workers
 from raftdjango.hosting.deploy.remote.activation import WorkerStart
-from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -17,8 +17,8 @@ from django.conf import settings
 from raftdjango.hosting.fingerprint import hooks
 from raftdjango.hosting.fingerprint.settings import SettingsReader
 from raftdjango.hosting.fingerprint.sources import Sources
-from raftdjango.machine.allocator import skip_final_collection
 from raftdjango.node.database.stale_indexes import software_versions
+from raftdjango.utils.allocator import skip_final_collection
 
 if TYPE_CHECKING:
     from raftdjango.hosting.deploy.remote.records import Fingerprint

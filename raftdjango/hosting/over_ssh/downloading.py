@@ -11,19 +11,19 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.fileio import durable, unsynced
 from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.hosting.deploy.remote import transfers
 from raftdjango.ops.backups.catalog import check_directory
 from raftdjango.ops.backups.manifest import MANIFEST, SUFFIX
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.tables import format_size
+from raftdjango.utils.files import durable, unsynced
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.raftsite.relay import Result
+    from raftdjango.hosting.over_ssh.relay import Result
     from raftdjango.ops.dialog import Dialog
 
 

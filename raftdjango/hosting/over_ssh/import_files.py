@@ -20,16 +20,16 @@ from django.core import signing
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.conf import backed_up_aliases, replicated_aliases
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.progress import no_progress
-from raftdjango.fileio.temporary import temporary_directory
-from raftdjango.messages.advice import COMPUTER, OWN_TOOLS
+from raftdjango.formats.sql.schema import has_table
 from raftdjango.ops.backups.catalog import check_directory
 from raftdjango.ops.backups.file_kinds import check_file_type, unpack
 from raftdjango.ops.backups.manifest import SUFFIX
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.site_databases import check_exclusions, excludable_aliases
-from raftdjango.sql.schema import has_table
+from raftdjango.utils.advice import COMPUTER, OWN_TOOLS
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.files.temporary import temporary_directory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

@@ -17,12 +17,13 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from raftdjango.formats.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
 from raftdjango.hosting.deploy import environment
 from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.hosting.deploy.remote import commands, transfers
 from raftdjango.hosting.deploy.remote.system import parse_json, quote_output
-from raftdjango.hosting.raftsite import restore_steps
-from raftdjango.hosting.raftsite.import_files import (
+from raftdjango.hosting.over_ssh import restore_steps
+from raftdjango.hosting.over_ssh.import_files import (
     check_has_no_log,
     confirm_key_for_new_site,
     confirm_key_for_running_site,
@@ -39,7 +40,6 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.inert import enabled_schedules, format_schedule_warning
 from raftdjango.ops.site_record import is_production
 from raftdjango.ops.text.tables import format_size
-from raftdjango.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
     from raftdjango.hosting.deploy.deployment import DeployRequest
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.hosting.over_ssh.session import Session
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.restore.request import RestoreRequest
 

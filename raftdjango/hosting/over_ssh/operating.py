@@ -19,8 +19,8 @@ from raftdjango.hosting.deploy import cluster, preflight, restarts
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.hold_text import report_hold
 from raftdjango.hosting.deploy.remote import lifecycle, pausing, survey, visitors
-from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.remote.lifecycle import ServiceState
-    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.hosting.over_ssh.session import Session
 
 
 class SiteServices:

@@ -14,9 +14,9 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio import durable
 from raftdjango.hosting.deploy.environment import site_label
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files import durable
 
 if TYPE_CHECKING:
     from raftdjango.hosting.deploy.config import Config

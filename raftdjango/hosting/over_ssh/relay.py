@@ -1,7 +1,7 @@
 """Run a management command on a machine, with its input and output on this computer.
 
-`raftctl` also relays its progress and its questions, and `wire/relay.py` describes that protocol.
-Any other command of `raftdjango manage` gets this computer's terminal, or runs detached.
+`raftctl` also relays its progress and its questions, and `formats/wire/relay.py` describes that
+protocol. Any other command of `raftdjango manage` gets this computer's terminal, or runs detached.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import replicated_aliases
+from raftdjango.formats.wire import relay
 from raftdjango.hosting.deploy import ssh
 from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.hosting.deploy.machine import PYTHON
 from raftdjango.hosting.deploy.remote import commands
-from raftdjango.messages.advice import COMPUTER, SITE_OPTION_VARIABLE, is_read_by_operator
 from raftdjango.ops.errors import EXIT_NOT_ATTEMPTED, OperationAborted, UsageError
-from raftdjango.wire import relay
+from raftdjango.utils.advice import COMPUTER, SITE_OPTION_VARIABLE, is_read_by_operator
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.hosting.over_ssh.session import Session
     from raftdjango.ops.dialog import Dialog
 
     EventHandlers = Mapping[str, Callable[[Any], None]]

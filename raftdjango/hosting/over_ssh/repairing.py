@@ -12,17 +12,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.raftsite.operating import LockedSite, SiteServices
-from raftdjango.hosting.raftsite.relay import APPROVED_EVENT
-from raftdjango.messages.advice import COMPUTER
+from raftdjango.hosting.over_ssh.operating import LockedSite, SiteServices
+from raftdjango.hosting.over_ssh.relay import APPROVED_EVENT
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from argparse import Namespace
     from collections.abc import Callable
 
-    from raftdjango.hosting.raftsite.relay import EventHandlers
-    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.hosting.over_ssh.relay import EventHandlers
+    from raftdjango.hosting.over_ssh.session import Session
     from raftdjango.ops.dialog import Dialog
 
 

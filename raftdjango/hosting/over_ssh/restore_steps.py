@@ -25,13 +25,13 @@ from raftdjango.hosting.deploy.remote import (
 )
 from raftdjango.hosting.deploy.remote.releases import RETRY_ADVICE
 from raftdjango.hosting.deploy.remote.resuming import Outcome
-from raftdjango.hosting.raftsite.operating import SiteServices, node_names
-from raftdjango.hosting.raftsite.relay import run_raftctl
-from raftdjango.hosting.raftsite.saved_secrets import offer_to_save_secrets
-from raftdjango.messages.advice import COMPUTER
+from raftdjango.hosting.over_ssh.operating import SiteServices, node_names
+from raftdjango.hosting.over_ssh.relay import run_raftctl
+from raftdjango.hosting.over_ssh.saved_secrets import offer_to_save_secrets
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.restore.pauses import COMMITTING_EVENT, CONFIRMED_EVENT
 from raftdjango.ops.restore.request import VERSION_MISMATCH
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.migration_plan import MigrationPlan
     from raftdjango.hosting.deploy.request import DeployRequest
-    from raftdjango.hosting.raftsite.relay import EventHandlers
-    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.hosting.over_ssh.relay import EventHandlers
+    from raftdjango.hosting.over_ssh.session import Session
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.restore.request import RestoreRequest
 

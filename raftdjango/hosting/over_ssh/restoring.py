@@ -17,18 +17,18 @@ from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import inspection, server
-from raftdjango.hosting.raftsite import restore_steps
-from raftdjango.hosting.raftsite.importing import review, upload_all
-from raftdjango.hosting.raftsite.saved_secrets import default_secrets_path
-from raftdjango.messages.advice import COMPUTER
+from raftdjango.hosting.over_ssh import restore_steps
+from raftdjango.hosting.over_ssh.importing import review, upload_all
+from raftdjango.hosting.over_ssh.saved_secrets import default_secrets_path
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.times import explain_time, format_time, is_system_log_time
 from raftdjango.ops.timelines.restore_points import parse_target
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.request import DeployRequest
-    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.hosting.over_ssh.session import Session
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.restore.request import RestoreRequest
 

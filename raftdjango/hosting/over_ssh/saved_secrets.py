@@ -10,12 +10,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio import durable, unsynced
 from raftdjango.hosting.deploy import environment
-from raftdjango.hosting.raftsite import private_files
-from raftdjango.messages.advice import COMPUTER
+from raftdjango.hosting.over_ssh import private_files
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.systemd_quoting import format_assignment
+from raftdjango.utils.advice import COMPUTER
+from raftdjango.utils.files import durable, unsynced
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -6,12 +6,12 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
 from raftdjango import __version__
+from raftdjango.formats.wire.releases import is_at_least
 from raftdjango.hosting.deploy import environment, old_versions, ssh
 from raftdjango.hosting.deploy.machine import Machine
 from raftdjango.hosting.deploy.remote import inspection
-from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.wire.releases import is_at_least
+from raftdjango.utils.advice import COMPUTER
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

@@ -41,7 +41,7 @@ def _node_certificate(forwarding: Forwarding, host: str) -> JSON:
     if forwarding.cert_file:
         files = {"certificate": forwarding.cert_file, "key": forwarding.key_file}
         return {"load_files": [files | tags]}
-    from raftdjango.wire.authority import node_key_pair
+    from raftdjango.formats.wire.authority import node_key_pair
 
     return {"load_pem": [node_key_pair(forwarding.secrets[0], host.strip("[]"))._asdict() | tags]}
 

@@ -12,12 +12,12 @@ from urllib.parse import unquote, urlsplit
 
 from django.conf import settings
 
-from raftdjango.checks.lenient_settings import LenientSettings
+from raftdjango.formats.wire.certificate_names import is_own_file
 from raftdjango.hosting.deploy.config import validated_deploy_settings
 from raftdjango.hosting.deploy.remote.paths import SitePaths
+from raftdjango.integration.checks.lenient_settings import LenientSettings
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings.deploy import DEFAULTS
-from raftdjango.wire.certificate_names import is_own_file
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -19,6 +19,12 @@ from __future__ import annotations
 import base64
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.formats.wire.certificate_names import (
+    is_managed,
+    read_certificates,
+    split_certificates,
+    to_der,
+)
 from raftdjango.hosting.proxy import cutover, headers
 from raftdjango.hosting.proxy.handlers import (
     DISCONNECT,
@@ -36,12 +42,6 @@ from raftdjango.hosting.proxy.handlers import (
 )
 from raftdjango.hosting.proxy.static_files import static_routes
 from raftdjango.middleware.health import HEALTH_PATH, WRITABLE_PATH, MachineStatus
-from raftdjango.wire.certificate_names import (
-    is_managed,
-    read_certificates,
-    split_certificates,
-    to_der,
-)
 
 if TYPE_CHECKING:
     from raftdjango.hosting.proxy.options import Forwarding, Proxy
@@ -195,7 +195,7 @@ def _peer_transport(forwarding: Forwarding, timeout: str) -> JSON:
 
 
 def _trusted_authorities(forwarding: Forwarding) -> JSON:
-    from raftdjango.wire.authority import authority_certificates
+    from raftdjango.formats.wire.authority import authority_certificates
 
     pool = split_certificates(authority_certificates(forwarding.secrets))
     if not forwarding.cert_file:

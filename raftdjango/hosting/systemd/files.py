@@ -14,7 +14,6 @@ from raftdjango.conf import (
     PAUSE_SIGNAL_VARIABLE,
     UP_TO_DATE_FILE_VARIABLE,
 )
-from raftdjango.fileio import durable
 from raftdjango.hosting.deploy.remote.site import QUEUE_WORKER_COMMENT, ownership_line
 from raftdjango.hosting.systemd import proxy_units
 from raftdjango.hosting.systemd.backup_and_alerts import (
@@ -31,6 +30,7 @@ from raftdjango.ops.text.systemd_quoting import (
     quote_word,
 )
 from raftdjango.settings import queue_workers
+from raftdjango.utils.files import durable
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -17,12 +17,7 @@ from typing import TYPE_CHECKING, Any
 from django.conf import ENVIRONMENT_VARIABLE, settings
 
 from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
-from raftdjango.checks.lenient_settings import LenientSettings, database_name_setting
-from raftdjango.checks.validators import NAME_PATTERN
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE, database_path, replicated_aliases
-from raftdjango.fileio.locations import DirectoryLocation, LocationError, open_location
-from raftdjango.fileio.permissions import current_user_name
-from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.hosting.deploy.config import SECRET_VARIABLE, validated_deploy_settings
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.proxy.options import Proxy, read_proxy
@@ -34,12 +29,17 @@ from raftdjango.hosting.systemd.commands import (
     job_command,
     resolve_command,
 )
-from raftdjango.messages.advice import OWN_TOOLS
+from raftdjango.integration.checks.lenient_settings import LenientSettings, database_name_setting
+from raftdjango.integration.checks.validators import NAME_PATTERN
 from raftdjango.ops.autobackup.scheduler import BACKUP_OPTIONS, REHEARSAL_OPTIONS
 from raftdjango.ops.cron.schedule import Schedule
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings import minimums
 from raftdjango.settings.deploy import DEFAULTS, DeploySettings
+from raftdjango.utils.advice import OWN_TOOLS
+from raftdjango.utils.files.locations import DirectoryLocation, LocationError, open_location
+from raftdjango.utils.files.permissions import current_user_name
+from raftdjango.utils.files.unix import IS_UNIX
 from raftdjango.web.command import ASGI_MODULE, server_command
 
 if TYPE_CHECKING:

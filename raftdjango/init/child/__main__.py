@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING
 from django.core import management
 from django.db import Error as DatabaseError
 
-from raftdjango.fileio import unsynced
 from raftdjango.init.child.loading import EditedModules
 from raftdjango.init.errors import InitError
 from raftdjango.init.manage_py import run_until_command
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
     from raftdjango.init.project import Request

@@ -17,7 +17,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models import FileField
 from django.urls import URLResolver, get_resolver
 
-from raftdjango.client.local_database import adoption_instructions
+from raftdjango.backends.node_client.local_database import adoption_instructions
 from raftdjango.init.child.loading import load
 from raftdjango.init.errors import InitError
 from raftdjango.init.info import SiteInfo

@@ -13,10 +13,10 @@ from django.core import checks
 from django.core.files.storage import storages
 from django.core.management import call_command
 
-from raftdjango.fileio.progress import no_progress
 from raftdjango.init.dialog import say
 from raftdjango.init.errors import InitError
 from raftdjango.storage.backend import bucket_of
+from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
     from pathlib import Path

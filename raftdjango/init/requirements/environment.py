@@ -19,9 +19,9 @@ from urllib.request import url2pathname
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from raftdjango.fileio import unsynced
 from raftdjango.init.requirements.plan import RequirementsError
 from raftdjango.ops.packages.uv_projects import find_uv
+from raftdjango.utils.files import unsynced
 
 NOT_PINNED = {"pip", "setuptools", "wheel", "uv", "raftdjango", "uvloop", "pywin32", "appnope"}
 """Installers, raftdjango itself, and dependencies that exist only for some operating systems."""

@@ -24,10 +24,10 @@ from pathlib import Path
 from packaging.version import Version
 
 import raftdjango
-from raftdjango.fileio import durable
 from raftdjango.init.requirements import environment
 from raftdjango.init.requirements.plan import RequirementsError
-from raftdjango.manual.pages import PACKAGED_DIRECTORY, page_files
+from raftdjango.utils.files import durable
+from raftdjango.utils.manual.pages import PACKAGED_DIRECTORY, page_files
 
 COMMAND = "python -m raftdjango.init.requirements"
 BEAT_RELEASE = "2.9.0"

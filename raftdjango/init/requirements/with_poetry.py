@@ -10,12 +10,12 @@ from packaging.markers import Marker
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from raftdjango.fileio import durable
 from raftdjango.hosting.deploy.remote import poetry_lock
 from raftdjango.init.requirements import environment, wheels
 from raftdjango.init.requirements.needs import Needs, with_extras
 from raftdjango.init.requirements.plan import Action, RequirementsPlan
 from raftdjango.ops.packages.uv_projects import POETRY_NOT_FOUND, read_toml
+from raftdjango.utils.files import durable
 
 PYTHON_OPTION = "--python=>=3.11,<4"
 """Poetry rejects a package that does not support the project's whole range of Python versions.

@@ -10,10 +10,10 @@ from django.conf import settings
 from django.core.checks import Tags
 from django.db import router
 
-from raftdjango.checks.backend_classes import entries
-from raftdjango.checks.messages import error, warning
-from raftdjango.checks.registration import register_by_level
 from raftdjango.conf import FOLLOWS, SERVER_CHECKS, replicated_aliases
+from raftdjango.integration.checks.backend_classes import entries
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.checks.registration import register_by_level
 from raftdjango.settings.aliases import UNCONFIRMED, Aliases, Doubt
 
 if TYPE_CHECKING:

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 from django.core.checks import CheckMessage, Tags, register
 from django.core.files.storage import FileSystemStorage
 
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import error, warning
 from raftdjango.conf import NODE_CHECKS, group_of, replicated_aliases
-from raftdjango.fileio.locations import (
+from raftdjango.integration.checks.lenient_settings import LenientSettings
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.utils.files.locations import (
     DirectoryLocation,
     LocationError,
     get_storage,
     is_alias,
 )
-from raftdjango.fileio.privacy import (
+from raftdjango.utils.files.privacy import (
     PUBLIC_STORAGES,
     exposure_reason,
     open_private_location,
@@ -28,7 +28,7 @@ from raftdjango.fileio.privacy import (
 if TYPE_CHECKING:
     from django.core.files.storage import Storage
 
-    from raftdjango.fileio.locations import Location
+    from raftdjango.utils.files.locations import Location
 
 
 @register(Tags.compatibility, NODE_CHECKS)

@@ -16,8 +16,8 @@ from django.db import DEFAULT_DB_ALIAS, router
 from django.utils.module_loading import import_string
 
 from raftdjango import conf
-from raftdjango.checks.backend_classes import entries, extends
-from raftdjango.checks.messages import error
+from raftdjango.integration.checks.backend_classes import entries, extends
+from raftdjango.integration.checks.messages import error
 from raftdjango.shards.databases import is_sharded
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ from typing import Any
 from django.core.checks import CheckMessage, Tags, register
 from django.core.files.storage import FileSystemStorage
 
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import error, warning
-from raftdjango.fileio.locations import (
+from raftdjango.integration.checks.lenient_settings import LenientSettings
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.utils.files.locations import (
     SAFE_LOCATION_ADVICE,
     DirectoryLocation,
     LocationError,
@@ -21,7 +21,7 @@ from raftdjango.fileio.locations import (
     open_location,
     unsafe_backend_reason,
 )
-from raftdjango.fileio.privacy import PUBLIC_STORAGES, exposure_reason, privacy_advice
+from raftdjango.utils.files.privacy import PUBLIC_STORAGES, exposure_reason, privacy_advice
 
 LOCATION_HINT = (
     "Set BACKUPS to the absolute path of a private directory, or to the alias of a dedicated "

@@ -9,10 +9,10 @@ from django.apps import apps
 from django.conf import settings
 from django.core.checks import Tags, register
 
-from raftdjango.checks.caches import BACKEND
-from raftdjango.checks.messages import error, warning
-from raftdjango.checks.registration import register_by_level
 from raftdjango.conf import replicated_aliases
+from raftdjango.integration.checks.caches import BACKEND
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.checks.registration import register_by_level
 from raftdjango.settings.features import FILLING_APPS
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from django.conf import settings
 from django.core.checks import Tags, register
 from django.core.exceptions import ImproperlyConfigured
 
-from raftdjango.checks.messages import error
+from raftdjango.integration.checks.messages import error
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,8 +11,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import router
 from django.utils.module_loading import import_string
 
-from raftdjango.checks.messages import error
 from raftdjango.conf import how_to_add_database, replicated_aliases
+from raftdjango.integration.checks.messages import error
 from raftdjango.models import ChannelMessage
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.core.checks import register
 
-from raftdjango.checks.messages import error, warning
 from raftdjango.conf import OPERATOR_COMMANDS, replicated_aliases
-from raftdjango.patches.commands import (
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.patches.commands import (
     EXTENDED_COMMANDS,
     command_class,
     extends_django,

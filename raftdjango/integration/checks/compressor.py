@@ -16,9 +16,9 @@ from django.core.files.storage import FileSystemStorage
 from django.template.autoreload import get_template_directories
 from django.utils.module_loading import import_string
 
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import error, warning
 from raftdjango.conf import DEPLOYING_VARIABLE
+from raftdjango.integration.checks.lenient_settings import LenientSettings
+from raftdjango.integration.checks.messages import error, warning
 from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:

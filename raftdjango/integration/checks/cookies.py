@@ -7,7 +7,7 @@ from typing import Any
 from django.conf import settings
 from django.core.checks import CheckMessage, Tags, register
 
-from raftdjango.checks.messages import warning
+from raftdjango.integration.checks.messages import warning
 from raftdjango.settings.deploy import deploy_settings
 
 CONSEQUENCES = {

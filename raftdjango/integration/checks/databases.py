@@ -13,17 +13,17 @@ from django.core.checks import CheckMessage, Error, Tags, register
 from django.db import connections, router
 
 from raftdjango import conf
-from raftdjango.checks.lenient_settings import database_name_setting
-from raftdjango.checks.messages import error, warning
-from raftdjango.checks.registration import register_by_level
-from raftdjango.client.local_database import adoption_problem, how_to_adopt
-from raftdjango.fileio.permissions import first_inaccessible
-from raftdjango.messages.advice import command, instruction
+from raftdjango.backends.node_client.local_database import adoption_problem, how_to_adopt
+from raftdjango.formats.system_tables.internal_models import InternalModel
+from raftdjango.formats.system_tables.schema import PREFIX
+from raftdjango.integration.checks.lenient_settings import database_name_setting
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.checks.registration import register_by_level
 from raftdjango.models import ReplicatedModel
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import all_shards, is_sharded
-from raftdjango.system_tables.internal_models import InternalModel
-from raftdjango.system_tables.schema import PREFIX
+from raftdjango.utils.advice import command, instruction
+from raftdjango.utils.files.permissions import first_inaccessible
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,7 +9,7 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Tags, register
 from django.urls import get_resolver
 
-from raftdjango.checks.messages import error, warning
+from raftdjango.integration.checks.messages import error, warning
 from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:

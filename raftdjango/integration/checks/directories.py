@@ -8,9 +8,9 @@ from django.conf import settings as django_settings
 from django.core.checks import CheckMessage, Tags, register
 
 from raftdjango import conf
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import error
-from raftdjango.checks.validators import (
+from raftdjango.integration.checks.lenient_settings import LenientSettings
+from raftdjango.integration.checks.messages import error
+from raftdjango.integration.checks.validators import (
     NAME_PATTERN,
     NAME_RULE,
 )

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 import django
 from django.core.checks import Tags
 
-from raftdjango.checks.messages import error, warning
-from raftdjango.checks.registration import register_by_level
 from raftdjango.conf import SERVER_CHECKS
-from raftdjango.patches.table import FEATURES, NEWEST_TESTED
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.checks.registration import register_by_level
+from raftdjango.integration.patches.table import FEATURES, NEWEST_TESTED
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage

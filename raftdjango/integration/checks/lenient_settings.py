@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 from django.conf import settings as django_settings
 
 from raftdjango import conf
-from raftdjango.checks.validators import (
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.integration.checks.validators import (
     VALIDATORS,
     listen_problem,
     url_problem,
 )
-from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.testing.creation import has_test_databases
 
 if TYPE_CHECKING:

@@ -12,14 +12,14 @@ from django.core.files.storage import FileSystemStorage
 from django.db import router
 from django.db.models import FileField
 
-from raftdjango.checks.backend_classes import entries, extends
-from raftdjango.checks.lenient_settings import LenientSettings, has_several_machines
-from raftdjango.checks.messages import configure_hint, error, replacement_hint, warning
-from raftdjango.checks.registration import register_by_level
-from raftdjango.checks.servers import cache_server
 from raftdjango.conf import ENGINE, SERVER_CHECKS
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import command
+from raftdjango.integration.checks.backend_classes import entries, extends
+from raftdjango.integration.checks.lenient_settings import LenientSettings, has_several_machines
+from raftdjango.integration.checks.messages import configure_hint, error, replacement_hint, warning
+from raftdjango.integration.checks.registration import register_by_level
+from raftdjango.integration.checks.servers import cache_server
+from raftdjango.utils.advice import command
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

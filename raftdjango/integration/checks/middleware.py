@@ -7,10 +7,10 @@ from typing import Any
 from django.conf import settings as django_settings
 from django.core.checks import CheckMessage, Tags
 
-from raftdjango.checks.backend_classes import class_paths
-from raftdjango.checks.messages import error, warning
-from raftdjango.checks.registration import register_by_level
 from raftdjango.conf import SERVER_CHECKS
+from raftdjango.integration.checks.backend_classes import class_paths
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.checks.registration import register_by_level
 
 DATABASE_MIDDLEWARE = frozenset(
     {

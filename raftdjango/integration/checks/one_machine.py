@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.checks import CheckMessage, Tags
 
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.local_state import fields_with_local_files
-from raftdjango.checks.messages import error, warning
-from raftdjango.checks.registration import register_by_level
-from raftdjango.manual import help_command, see_help
+from raftdjango.integration.checks.lenient_settings import LenientSettings
+from raftdjango.integration.checks.local_state import fields_with_local_files
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.checks.registration import register_by_level
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.manual import help_command, see_help
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -18,16 +18,16 @@ from django.core.checks import Tags, register
 from django.core.files.storage import FileSystemStorage
 from django.views import static
 
-from raftdjango.checks.backend_classes import entries, extends
-from raftdjango.checks.lenient_settings import has_several_machines
-from raftdjango.checks.messages import configure_hint, error, warning
-from raftdjango.checks.registration import register_by_level
-from raftdjango.checks.urlconf import all_patterns
 from raftdjango.conf import ENGINE, database_path, replicated_aliases
-from raftdjango.manual import see_help
-from raftdjango.messages.advice import command
+from raftdjango.integration.checks.backend_classes import entries, extends
+from raftdjango.integration.checks.lenient_settings import has_several_machines
+from raftdjango.integration.checks.messages import configure_hint, error, warning
+from raftdjango.integration.checks.registration import register_by_level
+from raftdjango.integration.checks.urlconf import all_patterns
 from raftdjango.settings.deploy import deploy_settings
 from raftdjango.settings.features import BROKER_URL, CACHE, IMPORT_PREVIEWS, STORAGE
+from raftdjango.utils.advice import command
+from raftdjango.utils.manual import see_help
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

@@ -11,9 +11,9 @@ from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Tags, register
 
-from raftdjango.checks.channel_layers import BACKEND
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import warning
+from raftdjango.integration.checks.channel_layers import BACKEND
+from raftdjango.integration.checks.lenient_settings import LenientSettings
+from raftdjango.integration.checks.messages import warning
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

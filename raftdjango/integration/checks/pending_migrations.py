@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.checks import register
 
-from raftdjango.checks.messages import warning
 from raftdjango.conf import DEPLOYING_VARIABLE, replicated_aliases
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import instruction
+from raftdjango.integration.checks.messages import warning
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage
@@ -43,10 +43,10 @@ def check_pending_migrations(**kwargs: Any) -> list[CheckMessage]:
 def find_hazards() -> dict[str, str]:
     """Return how each pending migration may break older code, by the migration's name."""
     # Every process imports the checks, but few need Django's migration framework.
-    from raftdjango.migration_analysis.databases import migrated_aliases, read_states
-    from raftdjango.migration_analysis.history import load_files
-    from raftdjango.migration_analysis.pending import Pending
-    from raftdjango.migration_analysis.reports import to_set
+    from raftdjango.integration.migration_analysis.databases import migrated_aliases, read_states
+    from raftdjango.integration.migration_analysis.history import load_files
+    from raftdjango.integration.migration_analysis.pending import Pending
+    from raftdjango.integration.migration_analysis.reports import to_set
 
     pending_after = cache(partial(Pending, load_files()))
     hazards = {}

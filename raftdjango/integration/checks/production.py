@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING, Any
 from django.conf import settings as django_settings
 from django.core.checks import CheckMessage, Tags, register
 
-from raftdjango.checks.email_settings import (
+from raftdjango.integration.checks.email_settings import (
     DEVELOPMENT_BACKENDS,
     can_email_admins,
     default_backend,
     uses_default_mail_server,
 )
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import warning
-from raftdjango.checks.middleware import find_middleware
-from raftdjango.manual import help_command, see_help
-from raftdjango.messages.advice import EACH, OWN_TOOLS
+from raftdjango.integration.checks.lenient_settings import LenientSettings
+from raftdjango.integration.checks.messages import warning
+from raftdjango.integration.checks.middleware import find_middleware
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.advice import EACH, OWN_TOOLS
+from raftdjango.utils.manual import help_command, see_help
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

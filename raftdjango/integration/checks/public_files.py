@@ -9,10 +9,10 @@ from django.conf import settings
 from django.core.checks import Tags
 from django.core.exceptions import ImproperlyConfigured
 
-from raftdjango.checks.messages import error, warning
-from raftdjango.checks.middleware import find_middleware
-from raftdjango.checks.registration import register_by_level
 from raftdjango.conf import PUBLIC_PREFIXES_OPTION, aliases_with_public_prefixes
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.checks.middleware import find_middleware
+from raftdjango.integration.checks.registration import register_by_level
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

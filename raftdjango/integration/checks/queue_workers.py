@@ -9,13 +9,13 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Tags
 from django.utils.module_loading import import_string
 
-from raftdjango.checks.backend_classes import extends
-from raftdjango.checks.lenient_settings import has_several_machines
-from raftdjango.checks.messages import error, warning
-from raftdjango.checks.registration import register_by_level
-from raftdjango.manual import help_command
+from raftdjango.integration.checks.backend_classes import extends
+from raftdjango.integration.checks.lenient_settings import has_several_machines
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.checks.registration import register_by_level
 from raftdjango.settings import queue_workers
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 from django.conf import settings
 from django.core.checks import Tags, register
 
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import error
-from raftdjango.client.local_database import has_project_tables
+from raftdjango.backends.node_client.local_database import has_project_tables
 from raftdjango.conf import REPLACES, database_path
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import instruction
+from raftdjango.integration.checks.lenient_settings import LenientSettings
+from raftdjango.integration.checks.messages import error
 from raftdjango.testing.creation import has_test_databases
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -8,15 +8,15 @@ from django.conf import settings as django_settings
 from django.core.checks import CheckMessage, Tags, register
 from django.core.exceptions import ImproperlyConfigured
 
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import error, warning
-from raftdjango.checks.registration import register_by_level
-from raftdjango.checks.validators import (
+from raftdjango.conf import NODE_CHECKS
+from raftdjango.integration.checks.lenient_settings import LenientSettings
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.checks.registration import register_by_level
+from raftdjango.integration.checks.validators import (
     is_loopback,
 )
-from raftdjango.conf import NODE_CHECKS
-from raftdjango.manual import help_command
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -13,12 +13,12 @@ from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Tags, register
 
-from raftdjango.checks.backend_classes import class_paths, entries
-from raftdjango.checks.lenient_settings import LenientSettings, has_several_machines
-from raftdjango.checks.messages import error, replacement_hint
-from raftdjango.checks.validators import is_loopback
 from raftdjango.conf import SERVER_CHECKS
-from raftdjango.manual import help_command, see_help
+from raftdjango.integration.checks.backend_classes import class_paths, entries
+from raftdjango.integration.checks.lenient_settings import LenientSettings, has_several_machines
+from raftdjango.integration.checks.messages import error, replacement_hint
+from raftdjango.integration.checks.validators import is_loopback
+from raftdjango.utils.manual import help_command, see_help
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

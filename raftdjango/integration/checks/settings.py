@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING, Any
 from django.core.checks import CheckMessage, Tags, register
 
 from raftdjango import conf
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import error, warning
-from raftdjango.checks.registration import register_by_level
-from raftdjango.checks.validators import (
+from raftdjango.backends.node_client.in_raftnode import is_replica_command
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.integration.checks.lenient_settings import LenientSettings
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.checks.registration import register_by_level
+from raftdjango.integration.checks.validators import (
     NAME_PATTERN,
     NAME_RULE,
     VALIDATORS,
@@ -19,11 +21,9 @@ from raftdjango.checks.validators import (
     listen_problem,
     url_problem,
 )
-from raftdjango.client.in_raftnode import is_replica_command
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.messages.upgrades import REMOVAL_ADVICE
 from raftdjango.settings.deploy import REMOVED_DEPLOY_KEYS, deploy_settings
 from raftdjango.testing.creation import has_test_databases
+from raftdjango.utils.upgrades import REMOVAL_ADVICE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -13,12 +13,12 @@ from django.core.checks import CheckMessage, Error, Tags, Warning, register  # n
 from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.db.models import DO_NOTHING, AutoField, ForeignKey, UUIDField
 
-from raftdjango.checks.lenient_settings import database_name_setting
-from raftdjango.checks.messages import error, warning
-from raftdjango.checks.registration import register_by_level
-from raftdjango.client.local_database import connect_read_only
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.conf import SERVER_CHECKS, is_shard, replicated_aliases
-from raftdjango.manual import help_command
+from raftdjango.formats.system_tables.schema import project_tables_and_views
+from raftdjango.integration.checks.lenient_settings import database_name_setting
+from raftdjango.integration.checks.messages import error, warning
+from raftdjango.integration.checks.registration import register_by_level
 from raftdjango.shards.databases import (
     KEYS_ALIAS,
     all_shards,
@@ -26,7 +26,7 @@ from raftdjango.shards.databases import (
     is_sharded,
     sharded_apps,
 )
-from raftdjango.system_tables.schema import project_tables_and_views
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

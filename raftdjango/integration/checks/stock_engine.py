@@ -20,10 +20,10 @@ from django.db.backends.signals import connection_created
 from django.dispatch import receiver
 
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, FULL_CONDITION
-from raftdjango.checks.messages import error
 from raftdjango.conf import ENGINE, replicated_aliases
-from raftdjango.manual import see_help
-from raftdjango.messages.advice import instruction
+from raftdjango.integration.checks.messages import error
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.manual import see_help
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 from django.conf import settings
 from django.core.checks import Tags, register
 
-from raftdjango.checks.messages import error
 from raftdjango.conf import (
     RESERVED_FOR,
     SERVER_CHECKS,
@@ -17,6 +16,7 @@ from raftdjango.conf import (
     replicated_aliases,
     storage_databases,
 )
+from raftdjango.integration.checks.messages import error
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage

@@ -11,13 +11,13 @@ from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Tags
 
-from raftdjango.checks.backend_classes import extends
-from raftdjango.checks.lenient_settings import has_several_machines
-from raftdjango.checks.messages import configure_hint, error, warning
-from raftdjango.checks.registration import register_by_level
-from raftdjango.checks.servers import find_server
 from raftdjango.conf import SERVER_CHECKS
-from raftdjango.manual import see_help
+from raftdjango.integration.checks.backend_classes import extends
+from raftdjango.integration.checks.lenient_settings import has_several_machines
+from raftdjango.integration.checks.messages import configure_hint, error, warning
+from raftdjango.integration.checks.registration import register_by_level
+from raftdjango.integration.checks.servers import find_server
+from raftdjango.utils.manual import see_help
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlsplit
 
-from raftdjango.client.consistency_levels import LEVEL_SYNTAX, parse_level
+from raftdjango.backends.node_client.consistency_levels import LEVEL_SYNTAX, parse_level
 
 if TYPE_CHECKING:
     from collections.abc import Callable

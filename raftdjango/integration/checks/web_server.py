@@ -11,10 +11,10 @@ from django.core.checks import CheckMessage, Tags, register
 from django.core.files.storage import FileSystemStorage
 from django.utils.module_loading import import_string
 
-from raftdjango.checks.messages import warning
-from raftdjango.checks.middleware import find_middleware
-from raftdjango.messages.advice import OWN_TOOLS
+from raftdjango.integration.checks.messages import warning
+from raftdjango.integration.checks.middleware import find_middleware
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.advice import OWN_TOOLS
 
 STATIC_FILE_PACKAGES = frozenset({"whitenoise", "servestatic"})
 """The packages whose middleware serves static files."""

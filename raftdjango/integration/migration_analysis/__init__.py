@@ -2,7 +2,8 @@
 
 Only a release that has a migration's file can analyze that migration. A deploy therefore sends this
 package to the Python of a retained release, which may have any supported version of raftdjango.
-Apart from Django, the package may use only the parts of raftdjango that `OLDEST_SUPPORTED` has.
+The package gets another name there, so its modules use relative imports. Apart from Django, they
+may import only the parts of raftdjango that `OLDEST_SUPPORTED` has under the same name.
 
 reports.py        the results, as JSON; does not import Django
 tolerance.py      the rules for each operation; start reading here

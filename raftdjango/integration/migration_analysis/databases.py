@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -9,19 +10,18 @@ from typing import TYPE_CHECKING, Any
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import READ_ONLY_ENGINE, RESERVED_FOR, group_of, replicated_aliases
 from raftdjango.consistency import linearizable
 from raftdjango.shards.databases import KEYS_ALIAS, all_shards
-from raftdjango.system_tables.events import WATCHERS, read_subscriptions
 
 if TYPE_CHECKING:
-    import sqlite3
     from collections.abc import Collection, Iterable
 
-    from raftdjango.migration_analysis.reports import Constraint, DatabaseState
+    from .reports import Constraint, DatabaseState
 
 TIMEOUT_S = 60.0
+SUBSCRIPTIONS = "raftdjango_subscription"
+"""Repeated from `formats/system_tables/`, which has another name in release 0.9."""
 
 
 def migrated_aliases(listed: Iterable[str]) -> list[str]:
@@ -76,17 +76,21 @@ def _read_state(alias: str, tables: Collection[str]) -> DatabaseState:
             return _query(cursor, connection.ops, names, tables)
     if not _path(alias).exists():
         return empty_state()
-    with closing(connect_read_only(_path(alias))) as file:
+    uri = f"{_path(alias).absolute().as_uri()}?mode=ro"
+    with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as file:
         file.execute("BEGIN")
         rows = file.execute("SELECT name FROM sqlite_master WHERE type IN ('table', 'view')")
-        state = _query(file.cursor(), connection.ops, [name for (name,) in rows], tables)
+        names = [name for (name,) in rows]
+        state = _query(file.cursor(), connection.ops, names, tables)
         state["not_null"] = {table: _read_not_null(file, table) for table in state["tables"]}
-        state["change_tasks"] = [
-            [subscription.table, subscription.reader]
-            for subscription in read_subscriptions(file)
-            if subscription.until_ms and subscription.reader != WATCHERS
-        ]
+        state["change_tasks"] = _read_change_tasks(file) if SUBSCRIPTIONS in names else []
         return state
+
+
+def _read_change_tasks(file: sqlite3.Connection) -> list[list[str]]:
+    """Return the table and the task of each active subscription. Watchers have an empty name."""
+    query = f"SELECT table_name, reader FROM {SUBSCRIPTIONS} WHERE until_ms AND reader != ''"  # noqa: S608
+    return sorted(map(list, file.execute(query)))
 
 
 def _read_not_null(file: sqlite3.Connection, table: str) -> dict[str, Constraint]:

@@ -17,24 +17,29 @@ from __future__ import annotations
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.migration_analysis import losses
-from raftdjango.migration_analysis.history import MigrationHistory, key_of, load_files
-from raftdjango.migration_analysis.reports import (
+from . import losses
+from .history import MigrationHistory, key_of, load_files
+from .reports import (
     MigrationProblem,
     format_keys,
     to_json,
     to_set,
 )
-from raftdjango.migration_analysis.reversal import find_commands
-from raftdjango.migration_analysis.schema import column_label, columns_of, is_migrated, table_label
-from raftdjango.migration_analysis.steps import Effects, database_operations, new_step
-from raftdjango.migration_analysis.tolerance import fields_of, foreign_key_hazard
+from .reversal import find_commands
+from .schema import (
+    column_label,
+    columns_of,
+    is_migrated,
+    table_label,
+)
+from .steps import Effects, database_operations, new_step
+from .tolerance import fields_of, foreign_key_hazard
 
 if TYPE_CHECKING:
     from django.db.migrations import Migration
     from django.db.migrations.loader import MigrationLoader
 
-    from raftdjango.migration_analysis.reports import (
+    from .reports import (
         Column,
         ExtraReport,
         Key,

@@ -12,7 +12,8 @@ from django.db import connections, migrations, router
 from django.db.migrations.loader import MigrationLoader
 
 from raftdjango.conf import is_shard
-from raftdjango.migration_analysis.schema import (
+
+from .schema import (
     by_table,
     column_label,
     columns_of,
@@ -21,8 +22,12 @@ from raftdjango.migration_analysis.schema import (
     migrated_columns,
     table_label,
 )
-from raftdjango.migration_analysis.separation import Prediction, is_known, separating_apps
-from raftdjango.migration_analysis.steps import database_operations
+from .separation import (
+    Prediction,
+    is_known,
+    separating_apps,
+)
+from .steps import database_operations
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,7 +35,12 @@ if TYPE_CHECKING:
     from django.db.migrations import Migration
     from django.db.migrations.state import ProjectState
 
-    from raftdjango.migration_analysis.reports import Constraint, DatabaseState, Gap, GapKind
+    from .reports import (
+        Constraint,
+        DatabaseState,
+        Gap,
+        GapKind,
+    )
 
 
 class ModelCheck:

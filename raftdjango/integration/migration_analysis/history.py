@@ -12,14 +12,19 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.utils.functional import cached_property
 
-from raftdjango.migration_analysis.reports import MigrationProblem, format_keys, to_json, to_set
+from .reports import (
+    MigrationProblem,
+    format_keys,
+    to_json,
+    to_set,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from django.db.migrations import Migration
 
-    from raftdjango.migration_analysis.reports import Catalog, Key
+    from .reports import Catalog, Key
 
 
 def key_of(migration: Migration) -> Key:

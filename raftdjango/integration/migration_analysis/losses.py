@@ -16,8 +16,8 @@ from django.db import migrations
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftdjango.migration_analysis.reports import Column, Creations, Tables
-    from raftdjango.migration_analysis.steps import Effect
+    from .reports import Column, Creations, Tables
+    from .steps import Effect
 
 
 def list_creations(effects: Sequence[Effect], existing: Tables) -> Creations:

@@ -12,13 +12,22 @@ from django.apps import apps
 from django.conf import settings
 from django.utils.functional import cached_property
 
-from raftdjango.migration_analysis.databases import catch_up, migrated_aliases, read_states
-from raftdjango.migration_analysis.gaps import ModelCheck
-from raftdjango.migration_analysis.history import MigrationHistory, key_of, load_files, read_catalog
-from raftdjango.migration_analysis.losses import find_sql_drops, list_creations
-from raftdjango.migration_analysis.reports import to_set
-from raftdjango.migration_analysis.schema import managed_tables, tables_of
-from raftdjango.migration_analysis.steps import Effects, new_step
+from .databases import (
+    catch_up,
+    migrated_aliases,
+    read_states,
+)
+from .gaps import ModelCheck
+from .history import (
+    MigrationHistory,
+    key_of,
+    load_files,
+    read_catalog,
+)
+from .losses import find_sql_drops, list_creations
+from .reports import to_set
+from .schema import managed_tables, tables_of
+from .steps import Effects, new_step
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -26,7 +35,7 @@ if TYPE_CHECKING:
     from django.db.migrations.loader import MigrationLoader
     from django.db.migrations.state import ProjectState
 
-    from raftdjango.migration_analysis.reports import (
+    from .reports import (
         Creations,
         DatabaseState,
         Gap,

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.migration_analysis.history import MigrationHistory, key_of
-from raftdjango.migration_analysis.reports import MigrationProblem, format_keys
+from .history import MigrationHistory, key_of
+from .reports import MigrationProblem, format_keys
 
 if TYPE_CHECKING:
-    from raftdjango.migration_analysis.reports import Key
+    from .reports import Key
 
 
 def find_commands(

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from django.apps.registry import Apps
     from django.db.migrations.state import ProjectState
 
-    from raftdjango.migration_analysis.reports import Column, Constraint, Tables
+    from .reports import Column, Constraint, Tables
 
 
 def tables_of(registry: Apps) -> Tables:

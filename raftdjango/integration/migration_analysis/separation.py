@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.db import migrations
 
-from raftdjango.migration_analysis.schema import constraints_of, is_library
-from raftdjango.migration_analysis.steps import find_model, model_names, operation_class
-from raftdjango.migration_analysis.tolerance import RULES, changed_arguments
+from .schema import constraints_of, is_library
+from .steps import find_model, model_names, operation_class
+from .tolerance import RULES, changed_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from django.db.migrations import Migration
     from django.db.migrations.state import ProjectState
 
-    from raftdjango.migration_analysis.reports import Constraint, DatabaseState
+    from .reports import Constraint, DatabaseState
 
 NEVER_REBUILD = (
     migrations.AddIndex,

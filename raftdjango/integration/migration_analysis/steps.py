@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any
 from django.db import connections, migrations, router
 from django.db.migrations.operations import fields, models
 
-from raftdjango.migration_analysis.history import key_of
-from raftdjango.migration_analysis.reports import to_json
-from raftdjango.migration_analysis.schema import (
+from .history import key_of
+from .reports import to_json
+from .schema import (
     column_label,
     is_migrated,
     own_table,
     stored_columns,
     table_label,
 )
-from raftdjango.migration_analysis.tolerance import RULES, Change
+from .tolerance import RULES, Change
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from django.db.migrations import Migration
     from django.db.migrations.state import ProjectState
 
-    from raftdjango.migration_analysis.history import MigrationHistory
-    from raftdjango.migration_analysis.reports import Column, Step, Tables
+    from .history import MigrationHistory
+    from .reports import Column, Step, Tables
 
 
 @dataclass

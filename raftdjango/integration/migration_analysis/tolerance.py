@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import migrations, models
 
-from raftdjango.migration_analysis.schema import own_table
+from .schema import own_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftdjango.migration_analysis.reports import Tables
+    from .reports import Tables
 
 HARMLESS_ARGUMENTS = frozenset(
     {

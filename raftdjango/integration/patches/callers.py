@@ -7,8 +7,8 @@ from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.client.callers import current_caller
-from raftdjango.client.worker_waits import outlasting_outages
+from raftdjango.backends.node_client.callers import current_caller
+from raftdjango.backends.node_client.worker_waits import outlasting_outages
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -25,15 +25,15 @@ from typing import TYPE_CHECKING
 from django.conf import settings
 from django.db import DatabaseError, connections
 
-from raftdjango.client import retirement
-from raftdjango.client.socket import SocketClient
+from raftdjango.backends.node_client import retirement
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.conf import get_settings, replicated_aliases
-from raftdjango.data_dir.email_markers import claim_outage_email, has_alert_service
 from raftdjango.exceptions import OUTAGE_ERRORS, last_outage_error
-from raftdjango.fileio.forks import PerProcess
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.data_dir.email_markers import claim_outage_email, has_alert_service
+from raftdjango.formats.wire.status import Health
 from raftdjango.testing import runs
-from raftdjango.wire.status import Health
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -30,7 +30,7 @@ from django.contrib.auth import get_user_model
 from django.core.exceptions import ObjectDoesNotExist
 from django.db import connections, router
 
-from raftdjango.entries import LockedRow
+from raftdjango.formats.entries import LockedRow
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -1,8 +1,8 @@
-"""Marks each task and each message of a consumer as one unit of work (see `client/work.py`).
+"""Marks each task and each message of a consumer as one unit of work.
 
 This applies to Celery with any broker, to huey, to `django.tasks` with any backend, and to Channels
 with any channel layer. Each task and message is also the origin of its commits (see
-`client/origins.py`).
+`work.py` and `origins.py` in `backends/node_client/`).
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.conf import settings
 
-from raftdjango.client import work
-from raftdjango.client.origins import Source
-from raftdjango.client.worker_waits import outlasting_outages
-from raftdjango.entries.origins import OriginKind
+from raftdjango.backends.node_client import work
+from raftdjango.backends.node_client.origins import Source
+from raftdjango.backends.node_client.worker_waits import outlasting_outages
+from raftdjango.formats.entries.origins import OriginKind
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping

@@ -1,8 +1,9 @@
 """Patches that treat each HTTP request and each bulk command as one unit of work.
 
-See `client/work.py`. These are patches rather than middleware, so that they also apply to a project
-that has only added the app and the `ENGINE`, and so that they cover the reads of every middleware.
-They also make each request the origin of its commits (see `client/origins.py`).
+See `backends/node_client/work.py`. These are patches rather than middleware, so that they also
+apply to a project that has only added the app and the `ENGINE`, and so that they cover the reads of
+every middleware. They also make each request the origin of its commits (see
+`backends/node_client/origins.py`).
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from django.http import StreamingHttpResponse
 
+from raftdjango.backends.node_client.consistency_scopes import unchecked
+from raftdjango.backends.node_client.early_proofs import EarlyProofs
+from raftdjango.backends.node_client.loading import LOCAL_COMMANDS
+from raftdjango.backends.node_client.origins import RequestSource, naming_process
+from raftdjango.backends.node_client.work import Work, recognized
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
-from raftdjango.client.consistency_scopes import unchecked
-from raftdjango.client.early_proofs import EarlyProofs
-from raftdjango.client.loading import LOCAL_COMMANDS
-from raftdjango.client.origins import RequestSource, naming_process
-from raftdjango.client.work import Work, recognized
 from raftdjango.middleware.errors import recording_request
 
 if TYPE_CHECKING:

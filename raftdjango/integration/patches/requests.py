@@ -29,15 +29,16 @@ from django.dispatch import receiver
 from django.http import HttpResponse
 from django.utils.cache import patch_vary_headers
 
+from raftdjango.backends.node_client import callers
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.backends.sqlite3.read_waits import has_current_reads
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.safe_requests import SafeRequest
-from raftdjango.client import callers
 from raftdjango.conf import followed_alias, replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionConflict
+from raftdjango.integration.patches import renditions
 from raftdjango.middleware.errors import (
     WRITE_RECORD_ATTRIBUTE,
     interrupted_detail,
@@ -45,7 +46,6 @@ from raftdjango.middleware.errors import (
     partly_saved_detail,
     underlying_replication_error,
 )
-from raftdjango.patches import renditions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -9,7 +9,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from raftdjango.conf import ENGINE
-from raftdjango.messages.advice import instruction
+from raftdjango.utils.advice import instruction
 
 
 def advise_on_reset_db() -> None:

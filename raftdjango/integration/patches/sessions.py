@@ -22,8 +22,8 @@ from django.contrib.sessions.models import Session
 from django.db import Error, connections, transaction
 from django.utils import timezone
 
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.backends.sqlite3.tracing import untraced
-from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.testing import runs
 

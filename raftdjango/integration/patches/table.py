@@ -5,8 +5,8 @@ feature and Django provides all the required names. If a name is missing,
 `checks/django_internals.py` reports the feature as unavailable. For that check to run, modules that
 `django.setup()` imports must not access any of these names at import time.
 
-The patches are documented in docs/ref/django.md. tests/raftdjango/patches/test_table.py verifies
-that both the code and the documentation match this registry.
+The patches are documented in docs/ref/django.md. tests/raftdjango/integration/patches/test_table.py
+verifies that both the code and the documentation match this registry.
 
 Names omit the leading `django.` and take one of two forms:
 
@@ -32,8 +32,7 @@ from django.dispatch import receiver
 from django.utils.module_loading import import_string
 
 from raftdjango.conf import replicated_aliases
-from raftdjango.middleware import RetryMiddleware
-from raftdjango.patches import (
+from raftdjango.integration.patches import (
     callers,
     commands,
     database_cache,
@@ -47,6 +46,7 @@ from raftdjango.patches import (
     testcases,
     uploads,
 )
+from raftdjango.middleware import RetryMiddleware
 from raftdjango.testing import runs
 
 if TYPE_CHECKING:

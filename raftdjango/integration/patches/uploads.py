@@ -15,9 +15,9 @@ from typing import IO, TYPE_CHECKING, Any
 
 from django.conf import settings
 
-from raftdjango.fileio.body_budget import MEMORY_BYTES, BodyTooLarge, body_factory
-from raftdjango.fileio.scratch import UPLOAD_PREFIX, remove_leftovers
-from raftdjango.fileio.temporary import DiskFull, SpooledBody, check_space, temporary_directory
+from raftdjango.utils.files.body_budget import MEMORY_BYTES, BodyTooLarge, body_factory
+from raftdjango.utils.files.scratch import UPLOAD_PREFIX, remove_leftovers
+from raftdjango.utils.files.temporary import DiskFull, SpooledBody, check_space, temporary_directory
 
 if TYPE_CHECKING:
     from collections.abc import Callable

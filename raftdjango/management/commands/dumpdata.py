@@ -9,12 +9,12 @@ from django.core.management.commands import dumpdata
 from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.conf import replicated_aliases
-from raftdjango.fileio import durable
 from raftdjango.management.uploaded_files import file_databases, reject_files_only_database
-from raftdjango.messages.advice import command
 from raftdjango.routers import ReplicatedRouter
 from raftdjango.shards.commands import OneDatabaseCommand
 from raftdjango.shards.databases import sharded_apps
+from raftdjango.utils.advice import command
+from raftdjango.utils.files import durable
 
 FILES_HINT = f"To export the files, run: {command('backup', 'BACKUP', '--uploads', 'DIRECTORY')}"
 SHARDS_HINT = (

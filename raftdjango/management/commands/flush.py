@@ -19,12 +19,12 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from raftdjango.backends.sqlite3.replication import component_overrides
 from raftdjango.conf import extra_aliases, is_shard, replicated_aliases
 from raftdjango.consistency import linearizable
+from raftdjango.formats.system_tables.transient import TRANSIENT_TABLES, existing_transient_tables
 from raftdjango.management.uploaded_files import delete_uploaded_files, file_databases
-from raftdjango.messages.advice import command
 from raftdjango.shards.commands import OneDatabaseCommand
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import KEYS_ALIAS, all_shards, is_sharded
-from raftdjango.system_tables.transient import TRANSIENT_TABLES, existing_transient_tables
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from django.core.management.base import CommandParser

@@ -14,10 +14,10 @@ from django.utils.functional import cached_property
 from raftdjango.exceptions import NotEnoughSpace, TransactionTooLarge
 from raftdjango.management.fixtures import RoundedDecimals, exceeds_limit
 from raftdjango.management.uploaded_files import file_databases, reject_files_only_database
-from raftdjango.messages.advice import command
 from raftdjango.shards.commands import OneDatabaseCommand
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE, is_sharded
 from raftdjango.transaction import transaction_mode
+from raftdjango.utils.advice import command
 
 FILES_HINT = f"To import the files, run: {command('manage', 'raftfiles', 'import', 'DIRECTORY')}"
 SHARDS_HINT = (

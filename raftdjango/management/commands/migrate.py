@@ -4,8 +4,8 @@ A deployment may run `migrate` on every machine at the same time. One process ap
 migrations, while the others wait and then find nothing left to do. If `--database` is omitted, the
 shards are migrated after the default database.
 
-If another app subclasses Django's command, `patches/commands.py` inserts that app's class between
-`Command` and `Innermost` in the method resolution order.
+If another app subclasses Django's command, `integration/patches/commands.py` inserts that app's
+class between `Command` and `Innermost` in the method resolution order.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from django.core.management import CommandError
 from django.core.management.commands import migrate
 from django.db import DEFAULT_DB_ALIAS, connections
 
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.conf import (
     DEPLOYING_VARIABLE,
     extra_aliases,

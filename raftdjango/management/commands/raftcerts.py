@@ -10,16 +10,16 @@ from urllib.parse import urlsplit
 
 from django.core.management.base import CommandError, CommandParser
 
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.validators import NAME_PATTERN, url_problem
 from raftdjango.conf import get_settings
-from raftdjango.data_dir import layout, plain_peers
+from raftdjango.formats.data_dir import layout, plain_peers
+from raftdjango.formats.wire.authority import authority_certificates, node_key_pair
+from raftdjango.formats.wire.certificate_names import read_certificates
+from raftdjango.integration.checks.lenient_settings import LenientSettings
+from raftdjango.integration.checks.validators import NAME_PATTERN, url_problem
 from raftdjango.management.operator_command import OperatorCommand
-from raftdjango.messages.advice import OWN_TOOLS
 from raftdjango.ops.certificates import make_certificates
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.wire.authority import authority_certificates, node_key_pair
-from raftdjango.wire.certificate_names import read_certificates
+from raftdjango.utils.advice import OWN_TOOLS
 
 DEFAULT_DAYS = 5 * 365
 DAYS_MAX = 100 * 365

@@ -14,20 +14,19 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import CommandError, CommandParser
 
-from raftdjango.archive import ArchiveError
+from raftdjango.backends.node_client import retirement
 from raftdjango.cli.catalog import COMMANDS, INTERNAL, explain_unknown, format_overview
 from raftdjango.cli.command import Origin
 from raftdjango.cli.local import check_no_site
 from raftdjango.cli.parser import Parser
-from raftdjango.client import retirement
+from raftdjango.cli.relayed_terminal import RelayedTerminal
+from raftdjango.cli.removed import describe_replaced
+from raftdjango.cli.terminal import Terminal
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import ReplicationError
-from raftdjango.fileio.sqlite_temp import set_sqlite_temp_directory
-from raftdjango.fileio.temporary import temporary_directory
+from raftdjango.formats.archive import ArchiveError
+from raftdjango.formats.wire import relay
 from raftdjango.management.operator_command import OperatorCommand
-from raftdjango.management.relayed_terminal import RelayedTerminal
-from raftdjango.management.removed import describe_replaced
-from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import (
     EXIT_FAILED,
     EXIT_INTERRUPTED,
@@ -37,7 +36,8 @@ from raftdjango.ops.errors import (
 )
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.text.escaping import escape_unprintable
-from raftdjango.wire import relay
+from raftdjango.utils.files.sqlite_temp import set_sqlite_temp_directory
+from raftdjango.utils.files.temporary import temporary_directory
 
 if TYPE_CHECKING:
     from argparse import Namespace

@@ -14,12 +14,12 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 
 from raftdjango.conf import database_path, get_settings, group_of, raw_settings, replicated_aliases
-from raftdjango.data_dir.errors import RESET_ADVICE
-from raftdjango.data_dir.lock import DataDirLock
-from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
+from raftdjango.formats.data_dir.errors import RESET_ADVICE
+from raftdjango.formats.data_dir.lock import DataDirLock
 from raftdjango.management.isolation import isolation
 from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.node.errors import StartupError
+from raftdjango.utils.files.unix import IS_UNIX, UNIX_REQUIRED
 
 LOG_LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
 
@@ -106,12 +106,12 @@ class Command(OperatorCommand):
             raise CommandError(f"This operating system is not supported. {UNIX_REQUIRED}")
         _validate_options(join=join, observer=observer, follow=follow, url=url)
         # Imported here because these modules are unavailable on Windows and load the HTTP server.
+        from raftdjango.formats.wire.peer_pb2 import Join
         from raftdjango.node.interpreter import configure_logging, run_node
         from raftdjango.node.link.http.login_process import find_command
         from raftdjango.node.link.http.staff_logins import StaffLogins
         from raftdjango.node.member import RaftNode
         from raftdjango.node.replica.node import ReplicaNode
-        from raftdjango.wire.peer_pb2 import Join
 
         configure_logging(cast("TextIO", self.stdout), LOG_LEVELS[options["verbosity"]])
         aliases = _aliases_to_serve(database)
@@ -182,7 +182,7 @@ def _aliases_to_serve(requested: list[str] | None) -> list[str]:
 def _parse_url(text: str) -> str:
     """Parse the value of `--follow` or `--url`."""
     # Imported here because the checks package requires Django to be set up.
-    from raftdjango.checks.validators import url_problem
+    from raftdjango.integration.checks.validators import url_problem
 
     if problem := url_problem(text):
         raise ArgumentTypeError(

@@ -14,16 +14,16 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 from django.utils import timezone
 
+from raftdjango.backends.node_client import retirement, worker_pause
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.backends.sqlite3.fences import job_environment
-from raftdjango.client import retirement, worker_pause
-from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.locks import lock_database_alias
-from raftdjango.machine.wall_clock import wall_time
-from raftdjango.messages.advice import command
 from raftdjango.models import JobRun
 from raftdjango.ops.cron.job_process import run_program
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS, Job, JobNotRun, OverlapGuard
 from raftdjango.ops.cron.schedule import Schedule
+from raftdjango.utils.advice import command
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.core.management.base import BaseCommand, CommandParser
 
-from raftdjango.management.removed import describe_replaced, reject_command
+from raftdjango.cli.removed import describe_replaced, reject_command
 
 
 class Command(BaseCommand):

@@ -13,16 +13,16 @@ from asgiref.sync import iscoroutinefunction
 from django.conf import settings
 from django.core.signals import request_started
 
-from raftdjango.admission.gate import Overloaded, Ticket
-from raftdjango.admission.lanes import Kind, Lane
-from raftdjango.admission.priorities import kind_of
-from raftdjango.admission.rejections import rejection_response, report_rejection
-from raftdjango.admission.turnstile import Turnstile
+from raftdjango.backends.node_client.waits import NO_OBSERVER, current_observer
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
-from raftdjango.client.waits import NO_OBSERVER, current_observer
 from raftdjango.conf import replicated_aliases
 from raftdjango.consistency.health_checks import is_health_check
+from raftdjango.middleware.admission.gate import Overloaded, Ticket
+from raftdjango.middleware.admission.lanes import Kind, Lane
+from raftdjango.middleware.admission.priorities import kind_of
+from raftdjango.middleware.admission.rejections import rejection_response, report_rejection
+from raftdjango.middleware.admission.turnstile import Turnstile
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from django.http import HttpRequest
     from django.http.response import HttpResponseBase
 
-    from raftdjango.admission.gate import RequestGate
+    from raftdjango.middleware.admission.gate import RequestGate
 
 THREAD_KEY = "raftdjango.thread"
 HANDOVER_ITERATIONS = 4

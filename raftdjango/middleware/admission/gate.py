@@ -25,18 +25,18 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftdjango.admission import slots
-from raftdjango.admission.lanes import Kind, Lane
-from raftdjango.admission.pace import thread_times
-from raftdjango.admission.pages import Page, find_page, page_of
-from raftdjango.admission.slots import Slot
-from raftdjango.client.callers import current_caller
-from raftdjango.client.waits import WaitObserver
+from raftdjango.backends.node_client.callers import current_caller
+from raftdjango.backends.node_client.waits import WaitObserver
+from raftdjango.middleware.admission import slots
+from raftdjango.middleware.admission.lanes import Kind, Lane
+from raftdjango.middleware.admission.pace import thread_times
+from raftdjango.middleware.admission.pages import Page, find_page, page_of
+from raftdjango.middleware.admission.slots import Slot
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from raftdjango.admission.estimate import WaitEstimate
+    from raftdjango.middleware.admission.estimate import WaitEstimate
 
 REQUESTS_MAX = 1000
 """The default number of requests that a process can hold. This is gunicorn's default too."""

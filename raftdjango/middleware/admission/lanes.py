@@ -13,11 +13,11 @@ from collections import Counter, deque
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from raftdjango.admission.estimate import WaitEstimate
-from raftdjango.admission.pace import Pace
+from raftdjango.middleware.admission.estimate import WaitEstimate
+from raftdjango.middleware.admission.pace import Pace
 
 if TYPE_CHECKING:
-    from raftdjango.admission.gate import Ticket
+    from raftdjango.middleware.admission.gate import Ticket
 
 ESTIMATED_WAIT_S_MAX = 15.0
 ACTUAL_WAIT_S_MAX = 20.0

@@ -6,9 +6,9 @@ therefore never enough for a privilege: the request must also reach raftdjango's
 
 from __future__ import annotations
 
-from raftdjango.admission.lanes import Kind
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.consistency.cluster_page import is_cluster_page_path
+from raftdjango.middleware.admission.lanes import Kind
 
 
 def kind_of(method: str, path: str) -> Kind:

@@ -14,11 +14,11 @@ from django.db import DatabaseError
 from django.http import HttpResponse
 from django.utils.log import log_response
 
-from raftdjango.client.socket import SocketClient
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.conf import main_alias, replicated_aliases
-from raftdjango.fileio.forks import PerProcess
-from raftdjango.messages.advice import instruction
-from raftdjango.wire.application_pb2 import LockEvent
+from raftdjango.formats.wire.application_pb2 import LockEvent
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from django.http import HttpRequest

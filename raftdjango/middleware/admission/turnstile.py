@@ -12,8 +12,8 @@ import asyncio
 import time
 from typing import TYPE_CHECKING
 
-from raftdjango.admission.estimate import BURST_S
-from raftdjango.admission.gate import REQUESTS_MAX, WRITE_LANE_SHARE
+from raftdjango.middleware.admission.estimate import BURST_S
+from raftdjango.middleware.admission.gate import REQUESTS_MAX, WRITE_LANE_SHARE
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftdjango.entries import MalformedCommand, decode_command
-from raftdjango.wire import application_pb2
+from raftdjango.formats.entries import MalformedCommand, decode_command
+from raftdjango.formats.wire import application_pb2
 
 
 class ParsedRequest(NamedTuple):

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.socket_paths import socket_address
+from raftdjango.formats.wire import application_pb2
 from raftdjango.node.app_socket.frames import parse_frame, parse_large_frame
 from raftdjango.node.limits import (
     APP_CONNECTIONS_MAX,
@@ -25,7 +24,8 @@ from raftdjango.node.limits import (
 )
 from raftdjango.node.link.sockets import disable_write_buffering
 from raftdjango.node.resources import is_descriptor_reserved
-from raftdjango.wire import application_pb2
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.socket_paths import socket_address
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -13,27 +13,27 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from raftdjango import __version__
-from raftdjango.entries import ApplyResultKind, encode_apply_result
-from raftdjango.entries.locked_rows import is_write
+from raftdjango.formats.entries import ApplyResultKind, encode_apply_result
+from raftdjango.formats.entries.locked_rows import is_write
+from raftdjango.formats.wire import application_pb2
+from raftdjango.formats.wire.releases import describe_old_app_release, is_supported
 from raftdjango.node.database.memory_check import describe_memory_shortage
 from raftdjango.node.limits import APP_REQUESTS_MAX
 from raftdjango.node.problems import Blocks, ProblemKind, describe_not_ready
 from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure, nothing_written
-from raftdjango.wire import application_pb2
-from raftdjango.wire.releases import describe_old_app_release, is_supported
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.applier import Applied
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.app_socket.frames import ParsedRequest
     from raftdjango.node.app_socket.server import Responder
+    from raftdjango.node.applier import Applied
     from raftdjango.node.context import Context
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.activity.exchange import ActivityExchange
-    from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -19,18 +19,18 @@ reads the same text from the log.
 
 from __future__ import annotations
 
-from raftdjango.applier.database import (
+from raftdjango.formats.system_tables.errors import EnvironmentFault
+from raftdjango.node.applier.database import (
     copy_database,
     open_database,
     open_for_editing,
     open_snapshot,
     remove_database,
 )
-from raftdjango.applier.engine import Applier
-from raftdjango.applier.errors import Locked, OutOfOrder
-from raftdjango.applier.gate import ApplyGate, Halted
-from raftdjango.applier.log_entries import Applied, LogEntry
-from raftdjango.system_tables.errors import EnvironmentFault
+from raftdjango.node.applier.engine import Applier
+from raftdjango.node.applier.errors import Locked, OutOfOrder
+from raftdjango.node.applier.gate import ApplyGate, Halted
+from raftdjango.node.applier.log_entries import Applied, LogEntry
 
 __all__ = [
     "Applied",

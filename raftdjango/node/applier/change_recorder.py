@@ -14,26 +14,26 @@ from itertools import groupby, islice, pairwise
 from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.applier import subscriptions
-from raftdjango.applier.change_triggers import TRACE_PREFIX, TraceTable, trigger_definitions
-from raftdjango.entries.rows import pack_rows
-from raftdjango.sql.classify import StatementKind, classify
-from raftdjango.sql.raw_text import read_any_text
-from raftdjango.sql.schema import fold_case, names, objects
-from raftdjango.sql.tokenizer import has_keyword, tokenize
-from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
-from raftdjango.system_tables.events import WATCHERS, Action, read_subscriptions
-from raftdjango.system_tables.schema import EVENT, is_project_name
+from raftdjango.formats.entries.rows import pack_rows
+from raftdjango.formats.sql.classify import StatementKind, classify
+from raftdjango.formats.sql.raw_text import read_any_text
+from raftdjango.formats.sql.schema import fold_case, names, objects
+from raftdjango.formats.sql.tokenizer import has_keyword, tokenize
+from raftdjango.formats.sql.virtual_tables import shadow_tables, virtual_tables
+from raftdjango.formats.system_tables.events import WATCHERS, Action, read_subscriptions
+from raftdjango.formats.system_tables.schema import EVENT, is_project_name
+from raftdjango.node.applier import subscriptions
+from raftdjango.node.applier.change_triggers import TRACE_PREFIX, TraceTable, trigger_definitions
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Callable, Sequence
 
-    from raftdjango.applier.log_entries import LogEntry
-    from raftdjango.applier.schema_cache import SchemaCache
-    from raftdjango.entries import Row, Statement, Subscribe
-    from raftdjango.sql.schema import TableDefinition
-    from raftdjango.system_tables.events import Parent
+    from raftdjango.formats.entries import Row, Statement, Subscribe
+    from raftdjango.formats.sql.schema import TableDefinition
+    from raftdjango.formats.system_tables.events import Parent
+    from raftdjango.node.applier.log_entries import LogEntry
+    from raftdjango.node.applier.schema_cache import SchemaCache
 
 CHANGES_PER_ROW_MAX = 100
 """Maximum number of changes in one row of `raftdjango_event`.

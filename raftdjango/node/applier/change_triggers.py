@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fold_case
-from raftdjango.system_tables.schema import PREFIX
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import fold_case
+from raftdjango.formats.system_tables.schema import PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
-    from raftdjango.sql.schema import TableDefinition
-    from raftdjango.system_tables.events import Parent
+    from raftdjango.formats.sql.schema import TableDefinition
+    from raftdjango.formats.system_tables.events import Parent
 
 TRACE_PREFIX = f"{PREFIX}note_"
 """Prefix for the names of the triggers and the trace tables."""

@@ -17,9 +17,9 @@ from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import quote
 
-from raftdjango.applier.database import remove_database
-from raftdjango.fileio.sqlite_wal import WAL_SIZE_LIMIT_BYTES
-from raftdjango.sql.schema import database_path
+from raftdjango.formats.sql.schema import database_path
+from raftdjango.node.applier.database import remove_database
+from raftdjango.utils.files.sqlite_wal import WAL_SIZE_LIMIT_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

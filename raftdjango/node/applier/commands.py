@@ -7,9 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import key_leases, migration_lock, staging
-from raftdjango.applier.errors import Rejected
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     MEMBERS_FORMAT_VERSION,
     ApplyResult,
     ApplyResultKind,
@@ -28,14 +26,16 @@ from raftdjango.entries import (
     Unstage,
     member_name,
 )
-from raftdjango.sql.schema import read_table
-from raftdjango.system_tables.schema import FORMAT_VERSION_ROW, LOCK, MEMBER, STATE
+from raftdjango.formats.sql.schema import read_table
+from raftdjango.formats.system_tables.schema import FORMAT_VERSION_ROW, LOCK, MEMBER, STATE
+from raftdjango.node.applier import key_leases, migration_lock, staging
+from raftdjango.node.applier.errors import Rejected
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.applier.schema_cache import SchemaCache
-    from raftdjango.entries import Body
+    from raftdjango.formats.entries import Body
+    from raftdjango.node.applier.schema_cache import SchemaCache
 
 
 def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: int) -> ApplyResult:

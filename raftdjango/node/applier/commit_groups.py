@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     Compare,
     InsertStaged,
     MalformedCommand,
@@ -19,14 +19,14 @@ from raftdjango.entries import (
     WriteSet,
     decode_command,
 )
-from raftdjango.entries.packed import has_operation
-from raftdjango.system_tables.errors import EnvironmentFault
+from raftdjango.formats.entries.packed import has_operation
+from raftdjango.formats.system_tables.errors import EnvironmentFault
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftdjango.applier.log_entries import LogEntry
-    from raftdjango.entries import Body, Command
+    from raftdjango.formats.entries import Body, Command
+    from raftdjango.node.applier.log_entries import LogEntry
 
 
 class CommitGroup(NamedTuple):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResultKind,
     BlindDelete,
     BlindUpdate,
@@ -22,7 +22,7 @@ from raftdjango.entries import (
 )
 
 if TYPE_CHECKING:
-    from raftdjango.entries import ApplyResult, Operation, Row
+    from raftdjango.formats.entries import ApplyResult, Operation, Row
 
 ENTRIES_MAX = 256
 ENTRY_BYTES_MAX = 16 * 1024

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.errors import Rejected
-from raftdjango.entries import ApplyResult, ApplyResultKind, row_digest
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind, row_digest
+from raftdjango.node.applier.errors import Rejected
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.applier.table_sql import TableSql
-    from raftdjango.entries import Reads, Row
-    from raftdjango.system_tables.changes import TableChanges
+    from raftdjango.formats.entries import Reads, Row
+    from raftdjango.formats.system_tables.changes import TableChanges
+    from raftdjango.node.applier.table_sql import TableSql
 
 # These messages are stored in apply results and matched by application processes, so they must
 # never change.

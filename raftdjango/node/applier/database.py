@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING
 
 from django.db.backends.sqlite3 import base as django_sqlite3
 
-from raftdjango.applier.regexp import regexp
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.durable import IncrementalFlusher
-from raftdjango.fileio.modes import create_private
-from raftdjango.fileio.sqlite_wal import leave_wal_mode, limit_wal_size
-from raftdjango.sql.pinning import Pinning
+from raftdjango.formats.sql.pinning import Pinning
+from raftdjango.node.applier.regexp import regexp
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.durable import IncrementalFlusher
+from raftdjango.utils.files.modes import create_private
+from raftdjango.utils.files.sqlite_wal import leave_wal_mode, limit_wal_size
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 CACHED_STATEMENTS_MAX = 512
 CACHE_KIB = 16 * 1024

@@ -23,9 +23,9 @@ import threading
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.database import open_snapshot
-from raftdjango.data_dir import layout
-from raftdjango.fileio import durable, unsynced
+from raftdjango.formats.data_dir import layout
+from raftdjango.node.applier.database import open_snapshot
+from raftdjango.utils.files import durable, unsynced
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING
 
 from msgpack import Packer  # type: ignore[import-untyped]
 
-from raftdjango.entries.rows import DIGEST_BYTES, pack_row
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.raw_text import read_any_text
-from raftdjango.sql.schema import TableDefinition, describe_table, names, objects
-from raftdjango.sql.tokenizer import has_keyword
-from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
-from raftdjango.system_tables.schema import existing_system_tables, is_project_name
+from raftdjango.formats.entries.rows import DIGEST_BYTES, pack_row
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.raw_text import read_any_text
+from raftdjango.formats.sql.schema import TableDefinition, describe_table, names, objects
+from raftdjango.formats.sql.tokenizer import has_keyword
+from raftdjango.formats.sql.virtual_tables import shadow_tables, virtual_tables
+from raftdjango.formats.system_tables.schema import existing_system_tables, is_project_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -24,25 +24,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import restoring
-from raftdjango.applier.checkpoints import LONG_MIGRATION_THRESHOLD_S, Checkpoints
-from raftdjango.applier.commit_groups import CommitGroup, commit_groups
-from raftdjango.applier.errors import (
-    Locked,
-    OutOfOrder,
-    RollbackRequired,
-    environment_fault,
-    is_corrupt_full_text_index,
-    is_io_error,
-)
-from raftdjango.applier.file_check import DatabaseFileCheck
-from raftdjango.applier.gate import ApplyGate
-from raftdjango.applier.small_batches import has_large_row, small_batch
-from raftdjango.applier.sqlite_lock import SqliteWriteLock
-from raftdjango.applier.state_machine import StateMachine
-from raftdjango.applier.statements import execute_restricted
-from raftdjango.applier.time_zones import TimeZoneErrors
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     BindIncarnation,
@@ -53,21 +35,39 @@ from raftdjango.entries import (
     Restore,
     TransferLeadership,
 )
-from raftdjango.sql.computed_indexes import computed_indexes, is_index_mismatch, reindex
-from raftdjango.sql.pinning import Pinning
-from raftdjango.sql.virtual_tables import rebuild_index, virtual_tables
-from raftdjango.system_tables.changes import ALL_TABLES
-from raftdjango.system_tables.errors import EnvironmentFault
-from raftdjango.system_tables.schema import AppliedState, create_tables, has_system_tables
-from raftdjango.system_tables.statistics import delete_own_statistics, has_own_statistics
+from raftdjango.formats.sql.computed_indexes import computed_indexes, is_index_mismatch, reindex
+from raftdjango.formats.sql.pinning import Pinning
+from raftdjango.formats.sql.virtual_tables import rebuild_index, virtual_tables
+from raftdjango.formats.system_tables.changes import ALL_TABLES
+from raftdjango.formats.system_tables.errors import EnvironmentFault
+from raftdjango.formats.system_tables.schema import AppliedState, create_tables, has_system_tables
+from raftdjango.formats.system_tables.statistics import delete_own_statistics, has_own_statistics
+from raftdjango.node.applier import restoring
+from raftdjango.node.applier.checkpoints import LONG_MIGRATION_THRESHOLD_S, Checkpoints
+from raftdjango.node.applier.commit_groups import CommitGroup, commit_groups
+from raftdjango.node.applier.errors import (
+    Locked,
+    OutOfOrder,
+    RollbackRequired,
+    environment_fault,
+    is_corrupt_full_text_index,
+    is_io_error,
+)
+from raftdjango.node.applier.file_check import DatabaseFileCheck
+from raftdjango.node.applier.gate import ApplyGate
+from raftdjango.node.applier.small_batches import has_large_row, small_batch
+from raftdjango.node.applier.sqlite_lock import SqliteWriteLock
+from raftdjango.node.applier.state_machine import StateMachine
+from raftdjango.node.applier.statements import execute_restricted
+from raftdjango.node.applier.time_zones import TimeZoneErrors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from raftdjango.applier.checkpoints import CheckpointProgress
-    from raftdjango.applier.log_entries import Applied, LogEntry
-    from raftdjango.entries import Body, Command, WriteSet
+    from raftdjango.formats.entries import Body, Command, WriteSet
+    from raftdjango.node.applier.checkpoints import CheckpointProgress
+    from raftdjango.node.applier.log_entries import Applied, LogEntry
 
 LOCK_TIMEOUT_S = 5.0
 CACHE_RELEASE_INTERVAL_S = 1.0
@@ -168,7 +168,7 @@ class Applier:
         """Rebuild the given indexes and return the names of those rebuilt successfully.
 
         By default, rebuild all computed indexes. Call this before applying entries to a database
-        that other software may have written to (see `sql/computed_indexes.py`). Raise
+        that other software may have written to (see `formats/sql/computed_indexes.py`). Raise
         `EnvironmentFault` if the file cannot be written.
         """
         try:

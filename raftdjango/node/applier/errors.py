@@ -12,8 +12,13 @@ from __future__ import annotations
 import re
 import sqlite3
 
-from raftdjango.entries import REJECT_FORMAT_VERSION, ApplyResult, ApplyResultKind, MalformedCommand
-from raftdjango.system_tables.errors import EnvironmentFault
+from raftdjango.formats.entries import (
+    REJECT_FORMAT_VERSION,
+    ApplyResult,
+    ApplyResultKind,
+    MalformedCommand,
+)
+from raftdjango.formats.system_tables.errors import EnvironmentFault
 
 SQL_ERRORS = (sqlite3.Error, sqlite3.Warning, UnicodeError, OverflowError)
 """The exceptions that executing a statement may raise."""

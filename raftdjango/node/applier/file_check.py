@@ -15,13 +15,13 @@ import os
 import sqlite3
 from typing import TYPE_CHECKING
 
-from raftdjango.messages.advice import HERE, instruction
-from raftdjango.sql.schema import database_path
-from raftdjango.system_tables.errors import EnvironmentFault
-from raftdjango.system_tables.schema import STATE
+from raftdjango.formats.sql.schema import database_path
+from raftdjango.formats.system_tables.errors import EnvironmentFault
+from raftdjango.formats.system_tables.schema import STATE
+from raftdjango.utils.advice import HERE, instruction
 
 if TYPE_CHECKING:
-    from raftdjango.system_tables.schema import AppliedState
+    from raftdjango.formats.system_tables.schema import AppliedState
 
 RECOVERY_ADVICE = (
     "The raftnode has not written to the file since the change. Restart the raftnode, which will "

@@ -9,18 +9,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.errors import Rejected, operational_error
-from raftdjango.applier.foreign_key_checks import FOREIGN_KEY_FAILED
-from raftdjango.entries import ApplyResult, ApplyResultKind
-from raftdjango.sql.schema import ROW_CHANGING_ACTIONS
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind
+from raftdjango.formats.sql.schema import ROW_CHANGING_ACTIONS
+from raftdjango.node.applier.errors import Rejected, operational_error
+from raftdjango.node.applier.foreign_key_checks import FOREIGN_KEY_FAILED
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Callable
 
-    from raftdjango.applier.foreign_key_checks import ForeignKeyChecks
-    from raftdjango.applier.table_sql import Reference, TableSql, TableSqlCache
-    from raftdjango.entries import Row, Value
+    from raftdjango.formats.entries import Row, Value
+    from raftdjango.node.applier.foreign_key_checks import ForeignKeyChecks
+    from raftdjango.node.applier.table_sql import Reference, TableSql, TableSqlCache
 
     Assignments = tuple[tuple[int, Value], ...]
 

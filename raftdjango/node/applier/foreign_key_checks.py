@@ -10,16 +10,16 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.errors import operational_error
-from raftdjango.sql.schema import fetch_all
+from raftdjango.formats.sql.schema import fetch_all
+from raftdjango.node.applier.errors import operational_error
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterable, Iterator
 
-    from raftdjango.applier.schema_cache import ResolvedForeignKey, SchemaCache
-    from raftdjango.applier.table_sql import Reference, TableSql
-    from raftdjango.entries import Row
+    from raftdjango.formats.entries import Row
+    from raftdjango.node.applier.schema_cache import ResolvedForeignKey, SchemaCache
+    from raftdjango.node.applier.table_sql import Reference, TableSql
 
 # This text is stored in apply results. Rewording it would make nodes diverge.
 FOREIGN_KEY_FAILED = "FOREIGN KEY constraint failed"

@@ -5,8 +5,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.log_entries import LogEntry
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     Command,
@@ -14,7 +13,8 @@ from raftdjango.entries import (
     encode_command,
     entry_pb2,
 )
-from raftdjango.system_tables.errors import EnvironmentFault
+from raftdjango.formats.system_tables.errors import EnvironmentFault
+from raftdjango.node.applier.log_entries import LogEntry
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -10,20 +10,20 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.errors import Rejected, operational_error
-from raftdjango.entries import ApplyResult, ApplyResultKind, KeyLease
-from raftdjango.entries.chosen_keys import NO_KEYS_LEFT
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fetch_all, objects
-from raftdjango.sql.values import INTEGER_MAX
-from raftdjango.system_tables.schema import KEY
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind, KeyLease
+from raftdjango.formats.entries.chosen_keys import NO_KEYS_LEFT
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import fetch_all, objects
+from raftdjango.formats.sql.values import INTEGER_MAX
+from raftdjango.formats.system_tables.schema import KEY
+from raftdjango.node.applier.errors import Rejected, operational_error
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterable, Iterator
 
-    from raftdjango.applier.schema_cache import SchemaCache
-    from raftdjango.sql.schema import TableDefinition
+    from raftdjango.formats.sql.schema import TableDefinition
+    from raftdjango.node.applier.schema_cache import SchemaCache
 
 _COUNTER_SQL = "max(CAST(seq AS INTEGER))"
 """SQL expression that reads a counter from `sqlite_sequence`.

@@ -4,8 +4,8 @@ Those releases had no write lock. Instead, application processes sent their assu
 applier to validate:
 
 * `ValidatedRead`: a row has not changed since the transaction read it.
-* Chosen keys (`entries/chosen_keys.py`): auto-increment primary keys that were chosen without a
-  lease are still unused.
+* Chosen keys (`formats/entries/chosen_keys.py`): auto-increment primary keys that were chosen
+  without a lease are still unused.
 * `Reads.queries`: a query still returns the same result.
 * `expected_rows`: a blind write changes the number of rows that was reported to the project's code.
   The cache still uses this field to enforce its size limit.
@@ -18,25 +18,23 @@ from __future__ import annotations
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import key_leases
-from raftdjango.applier.conflicts import (
+from raftdjango.formats.entries import BlindDelete, BlindUpdate
+from raftdjango.formats.entries.chosen_keys import keys_chosen_by
+from raftdjango.formats.entries.rows import rows_digest
+from raftdjango.formats.sql.determinism import without_converters
+from raftdjango.node.applier import key_leases
+from raftdjango.node.applier.conflicts import (
     READ_CHANGED,
     ROW_COUNT_DIFFERS,
     check_before_image,
     conflict,
 )
-from raftdjango.applier.errors import SQL_ERRORS, is_deterministic
-from raftdjango.entries import BlindDelete, BlindUpdate
-from raftdjango.entries.chosen_keys import keys_chosen_by
-from raftdjango.entries.rows import rows_digest
-from raftdjango.sql.determinism import without_converters
+from raftdjango.node.applier.errors import SQL_ERRORS, is_deterministic
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.applier.schema_cache import SchemaCache
-    from raftdjango.applier.table_sql import TableSqlCache
-    from raftdjango.entries import (
+    from raftdjango.formats.entries import (
         BlindInsert,
         ChangeWhere,
         Operation,
@@ -44,7 +42,9 @@ if TYPE_CHECKING:
         Reads,
         ValidatedRead,
     )
-    from raftdjango.system_tables.changes import TableChanges
+    from raftdjango.formats.system_tables.changes import TableChanges
+    from raftdjango.node.applier.schema_cache import SchemaCache
+    from raftdjango.node.applier.table_sql import TableSqlCache
 
 KEYS_IN_USE = "keys"
 """Conflict message for keys already in use. It is stored in apply results and must not change."""

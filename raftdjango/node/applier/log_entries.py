@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries.immutable import immutable
+from raftdjango.formats.entries.immutable import immutable
 
 if TYPE_CHECKING:
-    from raftdjango.entries import ApplyResult
+    from raftdjango.formats.entries import ApplyResult
 
 
 @immutable

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.errors import Rejected
-from raftdjango.entries import ApplyResult, ApplyResultKind
-from raftdjango.system_tables.schema import LOCK
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind
+from raftdjango.formats.system_tables.schema import LOCK
+from raftdjango.node.applier.errors import Rejected
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.entries import MigrationLock
+    from raftdjango.formats.entries import MigrationLock
 
 MIGRATION_LOCK = "migration"
 """The name of the lock's row in `raftdjango_lock`."""

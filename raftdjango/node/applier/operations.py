@@ -17,24 +17,7 @@ from __future__ import annotations
 import sqlite3
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from raftdjango.applier import key_leases, legacy, returning, row_batches, staging
-from raftdjango.applier.conflicts import (
-    ONE_BY_ONE,
-    ROW_COUNT_DIFFERS,
-    ROW_MISSING,
-    check_before_image,
-    conflict,
-)
-from raftdjango.applier.errors import (
-    SQL_ERRORS,
-    Rejected,
-    is_deterministic,
-    operational_error,
-    result_message,
-)
-from raftdjango.applier.foreign_key_actions import ForeignKeyActions
-from raftdjango.applier.foreign_key_checks import FOREIGN_KEY_FAILED, ForeignKeyChecks
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     BlindDelete,
@@ -49,16 +32,33 @@ from raftdjango.entries import (
     Update,
     ValidatedRead,
 )
-from raftdjango.entries.commands import REJECT_FORMAT_VERSION
-from raftdjango.entries.packed import has_operation
-from raftdjango.sql.values import INTEGER_MAX
+from raftdjango.formats.entries.commands import REJECT_FORMAT_VERSION
+from raftdjango.formats.entries.packed import has_operation
+from raftdjango.formats.sql.values import INTEGER_MAX
+from raftdjango.node.applier import key_leases, legacy, returning, row_batches, staging
+from raftdjango.node.applier.conflicts import (
+    ONE_BY_ONE,
+    ROW_COUNT_DIFFERS,
+    ROW_MISSING,
+    check_before_image,
+    conflict,
+)
+from raftdjango.node.applier.errors import (
+    SQL_ERRORS,
+    Rejected,
+    is_deterministic,
+    operational_error,
+    result_message,
+)
+from raftdjango.node.applier.foreign_key_actions import ForeignKeyActions
+from raftdjango.node.applier.foreign_key_checks import FOREIGN_KEY_FAILED, ForeignKeyChecks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from raftdjango.applier.schema_cache import SchemaCache
-    from raftdjango.applier.table_sql import BlindInsertSql, Reference, TableSql, TableSqlCache
-    from raftdjango.entries import Row, WriteSet
+    from raftdjango.formats.entries import Row, WriteSet
+    from raftdjango.node.applier.schema_cache import SchemaCache
+    from raftdjango.node.applier.table_sql import BlindInsertSql, Reference, TableSql, TableSqlCache
 
 ROWS_PER_STEP_MAX = 100_000
 """Maximum number of rows per insert step, and the threshold for checking foreign keys early.

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     Command,
     WriteSet,
     decode_apply_result,
     encode_apply_result,
 )
-from raftdjango.sql.values import INTEGER_MAX
-from raftdjango.system_tables.schema import OUTCOME, OUTCOME_GRACE_MS
+from raftdjango.formats.sql.values import INTEGER_MAX
+from raftdjango.formats.system_tables.schema import OUTCOME, OUTCOME_GRACE_MS
 
 if TYPE_CHECKING:
     import sqlite3

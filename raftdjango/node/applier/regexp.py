@@ -16,7 +16,7 @@ import threading
 from contextlib import suppress
 from functools import lru_cache
 
-from raftdjango.fileio.forks import PerProcess
+from raftdjango.utils.forks import PerProcess
 
 STEPS_MAX = 10**8
 """Maximum number of steps for an in-process search. Such a search takes under a second."""

@@ -16,21 +16,21 @@ import time
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.database import COPY_STEP_PAGES, open_for_editing
-from raftdjango.applier.digests import project_tables
-from raftdjango.applier.errors import Locked
-from raftdjango.applier.key_leases import lease_used_keys, sync_with_tables
-from raftdjango.fileio.durable import IncrementalFlusher
-from raftdjango.sql.schema import database_path, objects
-from raftdjango.system_tables.errors import EnvironmentFault
-from raftdjango.system_tables.schema import TABLES, existing_system_tables
-from raftdjango.system_tables.statistics import delete_own_statistics
+from raftdjango.formats.sql.schema import database_path, objects
+from raftdjango.formats.system_tables.errors import EnvironmentFault
+from raftdjango.formats.system_tables.schema import TABLES, existing_system_tables
+from raftdjango.formats.system_tables.statistics import delete_own_statistics
+from raftdjango.node.applier.database import COPY_STEP_PAGES, open_for_editing
+from raftdjango.node.applier.digests import project_tables
+from raftdjango.node.applier.errors import Locked
+from raftdjango.node.applier.key_leases import lease_used_keys, sync_with_tables
+from raftdjango.utils.files.durable import IncrementalFlusher
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.applier.schema_cache import SchemaCache
+    from raftdjango.node.applier.schema_cache import SchemaCache
 
 POLL_INTERVAL_S = 0.005
 

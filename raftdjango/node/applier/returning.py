@@ -10,13 +10,13 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.sql.tokenizer import TokenKind, tokenize
+from raftdjango.formats.sql.tokenizer import TokenKind, tokenize
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from raftdjango.applier.table_sql import BlindInsertSql, TableSql
-    from raftdjango.entries import ChangeWhere, Row
+    from raftdjango.formats.entries import ChangeWhere, Row
+    from raftdjango.node.applier.table_sql import BlindInsertSql, TableSql
 
 HAS_RETURNING = sqlite3.sqlite_version_info >= (3, 35, 5)
 """Whether RETURNING is usable. It was added in SQLite 3.35.0, but had bugs until 3.35.5."""

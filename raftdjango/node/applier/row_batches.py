@@ -10,14 +10,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.entries import Delete, row_digest
+from raftdjango.formats.entries import Delete, row_digest
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Sequence
 
-    from raftdjango.applier.table_sql import TableSql
-    from raftdjango.entries import Update
+    from raftdjango.formats.entries import Update
+    from raftdjango.node.applier.table_sql import TableSql
 
 ROWS = 50
 """The size of every batch, so that its query is compiled only once for each table."""

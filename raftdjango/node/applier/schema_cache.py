@@ -6,15 +6,15 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftdjango.entries.commands import EXACT_FORMAT_VERSION
-from raftdjango.sql import schema
-from raftdjango.sql.quoting import quote
+from raftdjango.formats.entries.commands import EXACT_FORMAT_VERSION
+from raftdjango.formats.sql import schema
+from raftdjango.formats.sql.quoting import quote
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Sequence
 
-    from raftdjango.sql.schema import ForeignKey, TableDefinition
+    from raftdjango.formats.sql.schema import ForeignKey, TableDefinition
 
 
 @dataclass(frozen=True, slots=True, eq=False)

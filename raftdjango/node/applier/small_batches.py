@@ -11,10 +11,7 @@ from contextlib import closing
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.applier.commit_groups import commit_groups
-from raftdjango.applier.errors import SQL_ERRORS, Rejected
-from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     BlindDelete,
     BlindInsert,
     BlindUpdate,
@@ -25,17 +22,20 @@ from raftdjango.entries import (
     Update,
     WriteSet,
 )
-from raftdjango.system_tables.cache import adjusts_totals_by_key
-from raftdjango.system_tables.errors import EnvironmentFault
+from raftdjango.formats.system_tables.cache import adjusts_totals_by_key
+from raftdjango.formats.system_tables.errors import EnvironmentFault
+from raftdjango.node.applier.commit_groups import commit_groups
+from raftdjango.node.applier.errors import SQL_ERRORS, Rejected
+from raftdjango.node.applier.outcomes import PRUNE_INTERVAL_ENTRIES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftdjango.applier.commit_groups import CommitGroup
-    from raftdjango.applier.log_entries import LogEntry
-    from raftdjango.applier.schema_cache import SchemaCache
-    from raftdjango.applier.table_sql import TableSql, TableSqlCache
-    from raftdjango.entries import Command, Operation, Row
+    from raftdjango.formats.entries import Command, Operation, Row
+    from raftdjango.node.applier.commit_groups import CommitGroup
+    from raftdjango.node.applier.log_entries import LogEntry
+    from raftdjango.node.applier.schema_cache import SchemaCache
+    from raftdjango.node.applier.table_sql import TableSql, TableSqlCache
 
 ROWS_MAX = 64
 """Maximum total number of rows that a small batch may write."""

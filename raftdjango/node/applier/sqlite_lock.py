@@ -1,6 +1,6 @@
 """Acquires SQLite's write lock, for which the applier competes with local application processes.
 
-This is not the cluster's write lock, which is implemented in `raftdjango/write_lock/`.
+This is not the cluster's write lock, which is implemented in `raftdjango/node/write_lock/`.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import sqlite3
 import time
 
-from raftdjango.applier.errors import Locked
+from raftdjango.node.applier.errors import Locked
 
 POLL_INTERVAL_S = 0.001
 FAST_POLL_INTERVAL_S = 0.000_2

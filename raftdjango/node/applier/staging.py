@@ -9,16 +9,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.errors import Rejected
-from raftdjango.entries import ApplyResult, ApplyResultKind
-from raftdjango.entries.commands import STAGED_COLUMNS_MAX
-from raftdjango.sql.schema import has_table
-from raftdjango.system_tables.schema import STAGED
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind
+from raftdjango.formats.entries.commands import STAGED_COLUMNS_MAX
+from raftdjango.formats.sql.schema import has_table
+from raftdjango.formats.system_tables.schema import STAGED
+from raftdjango.node.applier.errors import Rejected
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.entries import Stage, Unstage
+    from raftdjango.formats.entries import Stage, Unstage
 
 RETENTION_MS = 3_600_000
 """Age after which staged rows are assumed to belong to an application process that has died."""

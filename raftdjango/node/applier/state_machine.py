@@ -17,17 +17,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import commands, conflicts, key_leases, legacy, migration_lock, staging
-from raftdjango.applier.change_recorder import ChangeRecorder
-from raftdjango.applier.errors import Rejected, RollbackRequired, operational_error
-from raftdjango.applier.foreign_key_checks import defer_sqlite_checks
-from raftdjango.applier.log_entries import Applied
-from raftdjango.applier.operations import OperationExecutor
-from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES, Outcomes
-from raftdjango.applier.restoring import lease_restored_keys
-from raftdjango.applier.schema_cache import SchemaCache
-from raftdjango.applier.table_sql import TableSqlCache
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     BlindDelete,
@@ -39,22 +29,32 @@ from raftdjango.entries import (
     Subscribe,
     WriteSet,
 )
-from raftdjango.entries.packed import has_operation
-from raftdjango.system_tables.changes import ALL_TABLES, TableChanges
-from raftdjango.system_tables.errors import EnvironmentFault
-from raftdjango.system_tables.schema import (
+from raftdjango.formats.entries.packed import has_operation
+from raftdjango.formats.system_tables.changes import ALL_TABLES, TableChanges
+from raftdjango.formats.system_tables.errors import EnvironmentFault
+from raftdjango.formats.system_tables.schema import (
     AppliedState,
     read_state,
     reserved_names_in_use,
     write_state,
 )
+from raftdjango.node.applier import commands, conflicts, key_leases, legacy, migration_lock, staging
+from raftdjango.node.applier.change_recorder import ChangeRecorder
+from raftdjango.node.applier.errors import Rejected, RollbackRequired, operational_error
+from raftdjango.node.applier.foreign_key_checks import defer_sqlite_checks
+from raftdjango.node.applier.log_entries import Applied
+from raftdjango.node.applier.operations import OperationExecutor
+from raftdjango.node.applier.outcomes import PRUNE_INTERVAL_ENTRIES, Outcomes
+from raftdjango.node.applier.restoring import lease_restored_keys
+from raftdjango.node.applier.schema_cache import SchemaCache
+from raftdjango.node.applier.table_sql import TableSqlCache
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Callable
 
-    from raftdjango.applier.log_entries import LogEntry
-    from raftdjango.entries import Body, Command
+    from raftdjango.formats.entries import Body, Command
+    from raftdjango.node.applier.log_entries import LogEntry
 
 _EXPIRED = ApplyResult(ApplyResultKind.EXPIRED)
 

@@ -7,13 +7,13 @@ from collections import deque
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import change_triggers
-from raftdjango.sql.pinning import FORBIDDEN_FUNCTIONS, Pinning
-from raftdjango.system_tables.schema import PREFIX
-from raftdjango.system_tables.statistics import analyzes_own_table
+from raftdjango.formats.sql.pinning import FORBIDDEN_FUNCTIONS, Pinning
+from raftdjango.formats.system_tables.schema import PREFIX
+from raftdjango.formats.system_tables.statistics import analyzes_own_table
+from raftdjango.node.applier import change_triggers
 
 if TYPE_CHECKING:
-    from raftdjango.entries import Statement
+    from raftdjango.formats.entries import Statement
 
 _DENIED_ACTIONS = frozenset(
     {

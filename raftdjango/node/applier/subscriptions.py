@@ -9,9 +9,9 @@ from __future__ import annotations
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from raftdjango.entries.rows import pack_rows
-from raftdjango.sql.schema import fold_case
-from raftdjango.system_tables.events import (
+from raftdjango.formats.entries.rows import pack_rows
+from raftdjango.formats.sql.schema import fold_case
+from raftdjango.formats.system_tables.events import (
     LEASE_MS,
     RETENTION_MS,
     WATCHERS,
@@ -19,14 +19,14 @@ from raftdjango.system_tables.events import (
     find_subscription,
     read_subscriptions,
 )
-from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION
+from raftdjango.formats.system_tables.schema import EVENT, SUBSCRIPTION
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.applier.log_entries import LogEntry
-    from raftdjango.entries import Subscribe
-    from raftdjango.system_tables.events import Subscription
+    from raftdjango.formats.entries import Subscribe
+    from raftdjango.formats.system_tables.events import Subscription
+    from raftdjango.node.applier.log_entries import LogEntry
 
 PRUNED_ROWS_MAX = 2_000
 """Maximum number of event rows per table that are pruned at a time.

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from raftdjango.applier.errors import operational_error
-from raftdjango.entries import Row, Table, Value
-from raftdjango.sql.quoting import quote
-from raftdjango.system_tables.schema import PREFIX
+from raftdjango.formats.entries import Row, Table, Value
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.system_tables.schema import PREFIX
+from raftdjango.node.applier.errors import operational_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftdjango.applier.schema_cache import ResolvedForeignKey, SchemaCache
-    from raftdjango.entries import BlindInsert
+    from raftdjango.formats.entries import BlindInsert
+    from raftdjango.node.applier.schema_cache import ResolvedForeignKey, SchemaCache
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfoNotFoundError
 
 from django.db.backends.sqlite3 import base as django_sqlite3
 
-from raftdjango.system_tables.errors import EnvironmentFault
+from raftdjango.formats.system_tables.errors import EnvironmentFault
 
 if TYPE_CHECKING:
     import sqlite3

@@ -1,1 +1,1 @@
-"""Continuous archiving of applied entries. `raftdjango.archive` defines the file format."""
+"""Continuous archiving of applied entries. `raftdjango.formats.archive` defines the file format."""

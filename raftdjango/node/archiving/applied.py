@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import StorageError
 from raftcore.types import EntryKind
-from raftdjango.entries.feed import FeedEntry
+from raftdjango.formats.entries.feed import FeedEntry
 
 if TYPE_CHECKING:
     from raftcore.storage.protocol import LogReader

@@ -25,13 +25,10 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftcore.types import Role
-from raftdjango.archive import Archive, ArchiveError, files, markers
-from raftdjango.archive.errors import FileLeftBehind
 from raftdjango.conf import group_of, main_alias
-from raftdjango.entries import RESTORE_FORMAT_VERSION, Barrier, member_name
-from raftdjango.fileio.locations import DirectoryLocation
-from raftdjango.fileio.privacy import open_private_location
-from raftdjango.fileio.space import describe_shortage
+from raftdjango.formats.archive import Archive, ArchiveError, files, markers
+from raftdjango.formats.archive.errors import FileLeftBehind
+from raftdjango.formats.entries import RESTORE_FORMAT_VERSION, Barrier, member_name
 from raftdjango.node.archiving import claim, heartbeats, maintenance
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.archiving.base_backups import BaseBackupStaging
@@ -51,16 +48,19 @@ from raftdjango.node.problems import (
     with_reason,
 )
 from raftdjango.node.tasks import Stopped, offload, post_to_loop, run_periodically
+from raftdjango.utils.files.locations import DirectoryLocation
+from raftdjango.utils.files.privacy import open_private_location
+from raftdjango.utils.files.space import describe_shortage
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from raftdjango.formats.wire.status import ArchiveStatus, Status
     from raftdjango.node.archiving.feed import Feed
     from raftdjango.node.database.comparing import Comparer
     from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.wire.status import ArchiveStatus, Status
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -13,13 +13,13 @@ from contextlib import closing, contextmanager, suppress
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import copy_database, open_snapshot, remove_database
-from raftdjango.archive import ArchiveError
-from raftdjango.client.local_database import local_state
-from raftdjango.data_dir import layout
-from raftdjango.fileio import durable
-from raftdjango.fileio.space import describe_shortage
+from raftdjango.backends.node_client.local_database import local_state
+from raftdjango.formats.archive import ArchiveError
+from raftdjango.formats.data_dir import layout
+from raftdjango.node.applier import copy_database, open_snapshot, remove_database
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
+from raftdjango.utils.files import durable
+from raftdjango.utils.files.space import describe_shortage
 
 if TYPE_CHECKING:
     import sqlite3

@@ -16,14 +16,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import PointInTimeUnreachable
-from raftdjango.entries import Restore, WriteSet, decode_command
+from raftdjango.formats.archive import PointInTimeUnreachable
+from raftdjango.formats.entries import Restore, WriteSet, decode_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from raftdjango.archive import Timeline
-    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.formats.archive import Timeline
+    from raftdjango.formats.entries.feed import FeedEntry
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

@@ -13,16 +13,16 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import markers
-from raftdjango.archive.markers import Marker, Ownership
 from raftdjango.conf import CLAIM_FILE_VARIABLE
-from raftdjango.data_dir.claim_files import ClaimFiles, wall_clock
+from raftdjango.formats.archive import markers
+from raftdjango.formats.archive.markers import Marker, Ownership
+from raftdjango.formats.data_dir.claim_files import ClaimFiles, wall_clock
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.archive.markers import LastWrites
-    from raftdjango.fileio.locations import Location
+    from raftdjango.formats.archive.markers import LastWrites
+    from raftdjango.utils.files.locations import Location
 
 
 class Claim:

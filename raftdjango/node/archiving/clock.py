@@ -6,7 +6,7 @@ import time
 from statistics import median_low
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.archive.time_index import CLOCK_SKEW_MAX_MS, UNCONFIRMED_JUMP_WAIT_MS
+from raftdjango.formats.archive.time_index import CLOCK_SKEW_MAX_MS, UNCONFIRMED_JUMP_WAIT_MS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

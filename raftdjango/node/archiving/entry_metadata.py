@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import msgpack  # type: ignore[import-untyped]
 
-from raftdjango.applier import remove_database
-from raftdjango.fileio.modes import create_private
+from raftdjango.node.applier import remove_database
+from raftdjango.utils.files.modes import create_private
 
 if TYPE_CHECKING:
     from pathlib import Path

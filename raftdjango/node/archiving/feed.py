@@ -21,10 +21,11 @@ from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import StorageError
 from raftcore.types import EntryKind, Role
-from raftdjango.applier import Applied
-from raftdjango.data_dir import layout
-from raftdjango.entries import encode_apply_result, entry_pb2
-from raftdjango.entries.feed import FeedEntry
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.entries import encode_apply_result, entry_pb2
+from raftdjango.formats.entries.feed import FeedEntry
+from raftdjango.formats.system_tables.schema import OUTCOME_GRACE_MS, stored_outcome
+from raftdjango.node.applier import Applied
 from raftdjango.node.archiving.applied import FeedGap, feed_entry, read_log, term_and_time
 from raftdjango.node.archiving.clock import SteadyClock
 from raftdjango.node.archiving.entry_metadata import EntryMetadataStore
@@ -34,17 +35,16 @@ from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX, FEED_RETAINED_BYTES_MA
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import offload, run_periodically
-from raftdjango.system_tables.schema import OUTCOME_GRACE_MS, stored_outcome
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
     from raftcore.types import Entry
+    from raftdjango.formats.system_tables.schema import AppliedState
+    from raftdjango.formats.wire.peer_pb2 import History
     from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.system_tables.schema import AppliedState
-    from raftdjango.wire.peer_pb2 import History
 
 logger = logging.getLogger("raftdjango.node")
 

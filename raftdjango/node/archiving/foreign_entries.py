@@ -15,11 +15,11 @@ from itertools import dropwhile
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import PointInTimeUnreachable
+from raftdjango.formats.archive import PointInTimeUnreachable
 
 if TYPE_CHECKING:
-    from raftdjango.archive import ArchiveFile, Timeline
-    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.formats.archive import ArchiveFile, Timeline
+    from raftdjango.formats.entries.feed import FeedEntry
     from raftdjango.node.archiving.feed import Feed
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftcore.types import EntryKind
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ChangeWhere,
     Delete,
     Insert,
@@ -30,7 +30,7 @@ from raftdjango.node.archiving.applied import FeedGap, read_log
 
 if TYPE_CHECKING:
     from raftcore.storage.protocol import LogReader
-    from raftdjango.entries import Operation
+    from raftdjango.formats.entries import Operation
 
 PERIOD_MS = 5 * 60_000
 SEARCH_BYTES_MAX = 64 * 1024

@@ -14,20 +14,20 @@ from itertools import groupby
 from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import ArchiveError, files, retention
-from raftdjango.archive.errors import ArchiveFileCorrupt, FileLeftBehind
-from raftdjango.archive.writing import write_base
-from raftdjango.client.local_database import local_state
-from raftdjango.entries.feed import FeedEntry
-from raftdjango.fileio.locations import DirectoryLocation
+from raftdjango.backends.node_client.local_database import local_state
+from raftdjango.formats.archive import ArchiveError, files, retention
+from raftdjango.formats.archive.errors import ArchiveFileCorrupt, FileLeftBehind
+from raftdjango.formats.archive.writing import write_base
+from raftdjango.formats.entries.feed import FeedEntry
 from raftdjango.node.archiving.base_schedule import DAY_MS, BaseSchedule
 from raftdjango.node.archiving.clock import unix_ms
+from raftdjango.utils.files.locations import DirectoryLocation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from raftdjango.archive import Archive, ArchiveFile, Span, Timeline
+    from raftdjango.formats.archive import Archive, ArchiveFile, Span, Timeline
     from raftdjango.node.archiving.base_backups import BaseBackupStaging
 
 logger = logging.getLogger("raftdjango.node")

@@ -23,27 +23,33 @@ from itertools import islice
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import files
-from raftdjango.archive.errors import ArchiveError, ArchiveFileCorrupt
-from raftdjango.archive.missing_writes import COUNT_MAX, Finding, Records, read_findings
 from raftdjango.conf import database_arguments
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
-from raftdjango.entries import MalformedCommand, Restore, Statement, WriteSet, decode_command
-from raftdjango.fileio import durable
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.archive import files
+from raftdjango.formats.archive.errors import ArchiveError, ArchiveFileCorrupt
+from raftdjango.formats.archive.missing_writes import COUNT_MAX, Finding, Records, read_findings
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
+from raftdjango.formats.entries import (
+    MalformedCommand,
+    Restore,
+    Statement,
+    WriteSet,
+    decode_command,
+)
+from raftdjango.formats.system_tables.site_tables import HOSTING_TABLES
+from raftdjango.formats.system_tables.transient import is_transient_operation
 from raftdjango.node.archiving import heartbeats
 from raftdjango.node.archiving.foreign_entries import ForeignEntries
-from raftdjango.system_tables.site_tables import HOSTING_TABLES
-from raftdjango.system_tables.transient import is_transient_operation
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files import durable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from pathlib import Path
 
-    from raftdjango.archive import Archive, ArchiveFile, Timeline
-    from raftdjango.entries import Operation
-    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.formats.archive import Archive, ArchiveFile, Timeline
+    from raftdjango.formats.entries import Operation
+    from raftdjango.formats.entries.feed import FeedEntry
     from raftdjango.node.archiving.feed import Feed
     from raftdjango.node.archiving.segments import SegmentWriter
 

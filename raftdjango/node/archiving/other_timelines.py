@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING
 
 from django.db import DEFAULT_DB_ALIAS
 
-from raftdjango.archive import ArchiveError, files
-from raftdjango.archive.markers import Ownership
-from raftdjango.archive.reader import has_data, is_after_start
-from raftdjango.archive.timeline import local_time
-from raftdjango.client.local_database import has_project_tables
+from raftdjango.backends.node_client.local_database import has_project_tables
 from raftdjango.conf import replicated_aliases
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.archive import ArchiveError, files
+from raftdjango.formats.archive.markers import Ownership
+from raftdjango.formats.archive.reader import has_data, is_after_start
+from raftdjango.formats.archive.timeline import local_time
+from raftdjango.utils.advice import instruction
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.archive import Archive, ArchiveFile, Timeline
-    from raftdjango.archive.markers import Takeover
+    from raftdjango.formats.archive import Archive, ArchiveFile, Timeline
+    from raftdjango.formats.archive.markers import Takeover
 
 ACTIVITY_WINDOW_MS = 24 * 3_600_000
 """How long another cluster's timeline is considered active after its last write."""

@@ -20,17 +20,17 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import PointInTimeUnreachable, files
-from raftdjango.archive.errors import ArchiveFileCorrupt, ArchiveFileMissing
-from raftdjango.archive.missing_writes import mark_as_watched
-from raftdjango.archive.writing import split_into_segments, write_segment
+from raftdjango.formats.archive import PointInTimeUnreachable, files
+from raftdjango.formats.archive.errors import ArchiveFileCorrupt, ArchiveFileMissing
+from raftdjango.formats.archive.missing_writes import mark_as_watched
+from raftdjango.formats.archive.writing import split_into_segments, write_segment
 from raftdjango.node.archiving.foreign_entries import ForeignEntries
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from raftdjango.archive import Archive, ArchiveFile, Timeline
-    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.formats.archive import Archive, ArchiveFile, Timeline
+    from raftdjango.formats.entries.feed import FeedEntry
     from raftdjango.node.archiving.feed import Feed
 
 logger = logging.getLogger("raftdjango.node")

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.archive.reader import main_group
-from raftdjango.data_dir.identity import cluster_ids
+from raftdjango.formats.archive.reader import main_group
+from raftdjango.formats.data_dir.identity import cluster_ids
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.archive import Timeline
+    from raftdjango.formats.archive import Timeline
 
 
 def mark_site(timeline: Timeline, data_dir: Path) -> bool:

@@ -25,10 +25,10 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from raftcore.types import EntryKind, data_bytes
-from raftdjango.applier import EnvironmentFault, Locked, LogEntry
-from raftdjango.applier.conflict_winners import ConflictWinners
-from raftdjango.entries.immutable import immutable
-from raftdjango.entries.outline import Effect, effect_of
+from raftdjango.formats.entries.immutable import immutable
+from raftdjango.formats.entries.outline import Effect, effect_of
+from raftdjango.node.applier import EnvironmentFault, Locked, LogEntry
+from raftdjango.node.applier.conflict_winners import ConflictWinners
 from raftdjango.node.duration_average import DurationAverage
 from raftdjango.node.limits import (
     APPLY_BATCH_BYTES_MAX,
@@ -45,8 +45,8 @@ if TYPE_CHECKING:
 
     from raftcore.storage.protocol import LogStore
     from raftcore.types import Entry
-    from raftdjango.applier import Applied, Applier
-    from raftdjango.system_tables.members import MemberRow
+    from raftdjango.formats.system_tables.members import MemberRow
+    from raftdjango.node.applier import Applied, Applier
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -23,23 +23,27 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker, write_marker
+from raftdjango.formats.data_dir.divergence_marker import (
+    DivergenceMarker,
+    read_marker,
+    write_marker,
+)
+from raftdjango.formats.wire.peer_pb2 import CallEnvelope
 from raftdjango.node.context import Component
 from raftdjango.node.database.integrity_check import CorruptionFound, IntegrityCheck
 from raftdjango.node.link.calls import Declined, GetDigests
 from raftdjango.node.problems import Blocks, ProblemKind, with_reason
 from raftdjango.node.tasks import backoff_delays, offload, post_to_loop, run_periodically
-from raftdjango.wire.peer_pb2 import CallEnvelope
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftdjango.applier.digests import Digests
+    from raftdjango.formats.wire.status import Status
+    from raftdjango.node.applier.digests import Digests
     from raftdjango.node.context import Context, Handlers
     from raftdjango.node.database.corruption import CorruptionMonitor
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.link.remote import Callee
-    from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
 

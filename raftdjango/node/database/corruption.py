@@ -17,32 +17,32 @@ from contextlib import closing, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import open_database
-from raftdjango.data_dir.corruption_report import (
+from raftdjango.formats.data_dir.corruption_report import (
     is_corruption_reported,
     remove_corruption_report,
     report_corruption,
 )
+from raftdjango.formats.sql.estimates import ProgressEstimator
+from raftdjango.formats.sql.integrity import (
+    describe_corruption,
+    find_corruption,
+    index_named_in,
+    may_be_corruption,
+)
+from raftdjango.node.applier import open_database
 from raftdjango.node.context import Component
 from raftdjango.node.database.integrity_check import CorruptionFound
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import offload, run_periodically
-from raftdjango.sql.estimates import ProgressEstimator
-from raftdjango.sql.integrity import (
-    describe_corruption,
-    find_corruption,
-    index_named_in,
-    may_be_corruption,
-)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.node.context import Context
+    from raftdjango.utils.files.progress import ProgressCallback
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -22,29 +22,29 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import open_database, open_for_editing, remove_database
-from raftdjango.applier.restoring import copy_into, match_page_size
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.corruption_report import remove_corruption_report
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.durable import sync_directory, sync_file
-from raftdjango.fileio.modes import copy_permissions
-from raftdjango.fileio.space import bytes_needed_to_replace, describe_shortage
-from raftdjango.fileio.transfer import CHUNKS_IN_FLIGHT_MAX, IncomingFile
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.corruption_report import remove_corruption_report
+from raftdjango.formats.sql.integrity import may_be_corruption
+from raftdjango.node.applier import open_database, open_for_editing, remove_database
+from raftdjango.node.applier.restoring import copy_into, match_page_size
 from raftdjango.node.database.corruption import file_identities
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stale_indexes import clear_recorded_versions
 from raftdjango.node.link.calls import GetChunk, GetSnapshot
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.tasks import backoff_delays, offload
-from raftdjango.sql.integrity import may_be_corruption
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.durable import sync_directory, sync_file
+from raftdjango.utils.files.modes import copy_permissions
+from raftdjango.utils.files.space import bytes_needed_to_replace, describe_shortage
+from raftdjango.utils.files.transfer import CHUNKS_IN_FLIGHT_MAX, IncomingFile
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from raftdjango.formats.wire.peer_pb2 import CallEnvelope
     from raftdjango.node.context import Context
     from raftdjango.node.link.remote import Callee
-    from raftdjango.wire.peer_pb2 import CallEnvelope
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -22,13 +22,13 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.database import open_snapshot, register_functions
-from raftdjango.applier.digests import Digests, database_digests
-from raftdjango.sql.estimates import CHECK_STEPS_PER_VALUE, ProgressEstimator
-from raftdjango.sql.integrity import corruption_clause, find_corruption
+from raftdjango.formats.sql.estimates import CHECK_STEPS_PER_VALUE, ProgressEstimator
+from raftdjango.formats.sql.integrity import corruption_clause, find_corruption
+from raftdjango.node.applier.database import open_snapshot, register_functions
+from raftdjango.node.applier.digests import Digests, database_digests
 
 if TYPE_CHECKING:
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -34,16 +34,16 @@ from typing import IO, TYPE_CHECKING, NamedTuple
 
 from raftcore.storage.errors import StorageError
 from raftcore.storage.recovery import read_index
-from raftdjango.applier.database import register_functions, remove_database
-from raftdjango.client.local_database import connect_read_only
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.data_dir.errors import StartupError
-from raftdjango.fileio import durable, unsynced
+from raftdjango.backends.node_client.local_database import connect_read_only
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.formats.data_dir.errors import StartupError
+from raftdjango.formats.sql.integrity import find_corruption, may_be_corruption
+from raftdjango.formats.system_tables.errors import EnvironmentFault
+from raftdjango.formats.system_tables.schema import read_state
+from raftdjango.node.applier.database import register_functions, remove_database
 from raftdjango.node.database.quarantine import copy_to_quarantine
-from raftdjango.sql.integrity import find_corruption, may_be_corruption
-from raftdjango.system_tables.errors import EnvironmentFault
-from raftdjango.system_tables.schema import read_state
+from raftdjango.utils.files import durable, unsynced
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -6,6 +6,7 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Protocol
 
+from raftdjango.formats.system_tables.members import read_members
 from raftdjango.node.context import Component
 from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.database.long_entry import LongEntryMonitor
@@ -16,15 +17,14 @@ from raftdjango.node.database.syncing import DatabaseSyncer
 from raftdjango.node.database.wal_truncation import WalTruncator
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import offload, run_periodically
-from raftdjango.system_tables.members import read_members
 
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.applier import Applier
+    from raftdjango.formats.wire.status import Status
+    from raftdjango.node.applier import Applier
     from raftdjango.node.context import Context
     from raftdjango.node.database.applier_runner import ApplierOwner
-    from raftdjango.wire.status import Status
 
 APPLIER_LOCK_TIMEOUT_S = 1.0
 """How long the applier waits for SQLite's write lock before it checks whether it should stop."""

@@ -7,15 +7,15 @@ import time
 from itertools import islice, pairwise
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import Statement, WriteSet
-from raftdjango.entries.packed import PackedOperations
-from raftdjango.sql.tokenizer import tokenize
+from raftdjango.formats.entries import Statement, WriteSet
+from raftdjango.formats.entries.packed import PackedOperations
+from raftdjango.formats.sql.tokenizer import tokenize
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from raftdjango.entries import Command
-    from raftdjango.wire.status import LongEntryStatus
+    from raftdjango.formats.entries import Command
+    from raftdjango.formats.wire.status import LongEntryStatus
 
 logger = logging.getLogger("raftdjango.node")
 

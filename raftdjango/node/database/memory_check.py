@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import member_name
-from raftdjango.machine import transaction_memory
-from raftdjango.wire.peer_pb2 import MemberReport
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.wire.peer_pb2 import MemberReport
+from raftdjango.utils import transaction_memory
 
 if TYPE_CHECKING:
     from raftdjango.node.link.peers import Peers

@@ -12,10 +12,10 @@ import shutil
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.database import remove_database
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.durable import link_or_copy, replacing, sync_directory, sync_file
-from raftdjango.fileio.modes import PRIVATE_MODE, copy_permissions
+from raftdjango.node.applier.database import remove_database
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.durable import link_or_copy, replacing, sync_directory, sync_file
+from raftdjango.utils.files.modes import PRIVATE_MODE, copy_permissions
 
 if TYPE_CHECKING:
     from pathlib import Path

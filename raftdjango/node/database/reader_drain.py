@@ -25,7 +25,7 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
-from raftdjango.data_dir.drain_request import request_drain, withdraw_drain_request
+from raftdjango.formats.data_dir.drain_request import request_drain, withdraw_drain_request
 from raftdjango.node.database.sqlite_lock_holder import (
     UNKNOWN_PROCESS,
     describe_process,
@@ -35,7 +35,7 @@ from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import backoff_delays, offload
 
 if TYPE_CHECKING:
-    from raftdjango.applier.checkpoints import CheckpointProgress
+    from raftdjango.node.applier.checkpoints import CheckpointProgress
     from raftdjango.node.context import Context
     from raftdjango.node.database.applier_runner import ApplierRunner
     from raftdjango.node.database.sqlite_lock_holder import FileLock

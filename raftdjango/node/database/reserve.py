@@ -13,9 +13,9 @@ import sqlite3
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.applier import EnvironmentFault
-from raftdjango.applier.sqlite_lock import SqliteWriteLock
-from raftdjango.fileio.space import recovery_reserve_bytes
+from raftdjango.node.applier import EnvironmentFault
+from raftdjango.node.applier.sqlite_lock import SqliteWriteLock
+from raftdjango.utils.files.space import recovery_reserve_bytes
 
 if TYPE_CHECKING:
     from pathlib import Path

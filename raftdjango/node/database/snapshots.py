@@ -18,21 +18,21 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftcore.codec import encode_snapshot_meta
-from raftdjango.applier import copy_database, open_snapshot, remove_database
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.space import describe_shortage
-from raftdjango.fileio.transfer import CHUNK_BYTES, digest_of
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.formats.sql.integrity import may_be_corruption
+from raftdjango.formats.system_tables.schema import AppliedState, read_state
+from raftdjango.formats.wire.peer_pb2 import CallEnvelope
+from raftdjango.node.applier import copy_database, open_snapshot, remove_database
 from raftdjango.node.context import Component
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX, SNAPSHOT_IDLE_TIMEOUT_S
 from raftdjango.node.link.calls import Declined, GetChunk, GetSnapshot
 from raftdjango.node.problems import Blocks, with_reason
 from raftdjango.node.tasks import offload, run_periodically
-from raftdjango.sql.integrity import may_be_corruption
-from raftdjango.system_tables.schema import AppliedState, read_state
-from raftdjango.wire.peer_pb2 import CallEnvelope
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.space import describe_shortage
+from raftdjango.utils.files.transfer import CHUNK_BYTES, digest_of
 
 if TYPE_CHECKING:
     import sqlite3

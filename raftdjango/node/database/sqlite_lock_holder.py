@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.fileio import unsynced
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Decides when a node rebuilds its indexes. See `sql/computed_indexes.py` for the rationale.
+"""Decides when a node rebuilds its indexes. `formats/sql/computed_indexes.py` has the rationale.
 
 A node rebuilds indexes in the following cases:
 
@@ -35,19 +35,19 @@ from typing import TYPE_CHECKING
 
 import django
 
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.fileio import durable
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.formats.sql.computed_indexes import computed_indexes
+from raftdjango.formats.sql.schema import names as schema_names
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import post_to_loop
-from raftdjango.sql.computed_indexes import computed_indexes
-from raftdjango.sql.schema import names as schema_names
+from raftdjango.utils.files import durable
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
     from collections.abc import Collection
 
-    from raftdjango.applier import Applier
+    from raftdjango.node.applier import Applier
     from raftdjango.node.context import Context
     from raftdjango.node.database.applier_runner import ApplierRunner
 

@@ -6,16 +6,16 @@ import sqlite3
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import EnvironmentFault
-from raftdjango.client.local_database import connect_read_only
+from raftdjango.backends.node_client.local_database import connect_read_only
+from raftdjango.formats.system_tables.members import read_members
+from raftdjango.formats.system_tables.schema import AppliedState, read_state
+from raftdjango.node.applier import EnvironmentFault
 from raftdjango.node.database.quarantine import is_lost
-from raftdjango.system_tables.members import read_members
-from raftdjango.system_tables.schema import AppliedState, read_state
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.system_tables.members import MemberRow
+    from raftdjango.formats.system_tables.members import MemberRow
 
 
 def read_stored_state(database: Path) -> tuple[AppliedState, tuple[MemberRow, ...]]:

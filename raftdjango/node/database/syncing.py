@@ -25,15 +25,18 @@ import sqlite3
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
-from raftdjango.applier.database_files import DatabaseFiles
-from raftdjango.data_dir.corruption_report import is_corruption_reported, request_integrity_check
+from raftdjango.formats.data_dir.corruption_report import (
+    is_corruption_reported,
+    request_integrity_check,
+)
+from raftdjango.node.applier.database_files import DatabaseFiles
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import backoff_delays, offload, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.applier import Applier
+    from raftdjango.node.applier import Applier
     from raftdjango.node.context import Context
     from raftdjango.node.database.applier_runner import ApplierRunner
 

@@ -14,21 +14,21 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import remove_database
-from raftdjango.data_dir import layout
-from raftdjango.fileio import durable, unsynced
-from raftdjango.fileio.space import bytes_needed_to_replace, describe_shortage
-from raftdjango.fileio.transfer import IncomingFile
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.wire.peer_pb2 import CallEnvelope
+from raftdjango.node.applier import remove_database
 from raftdjango.node.context import Component
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX, SNAPSHOT_IDLE_TIMEOUT_S
 from raftdjango.node.link.calls import Declined, Upload
 from raftdjango.node.tasks import next_tick, offload
-from raftdjango.wire.peer_pb2 import CallEnvelope
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.files.space import bytes_needed_to_replace, describe_shortage
+from raftdjango.utils.files.transfer import IncomingFile
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.applier import Applier
+    from raftdjango.node.applier import Applier
     from raftdjango.node.context import Handlers
 
 

@@ -26,17 +26,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.drain_request import withdraw_drain_request
-from raftdjango.fileio import durable
-from raftdjango.fileio.space import LOG_BYTES_MIN, allowed_log_bytes
-from raftdjango.fileio.sqlite_wal import WAL_SIZE_LIMIT_BYTES, read_wal_salts
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.drain_request import withdraw_drain_request
 from raftdjango.node.database.reader_drain import ReaderDrain
 from raftdjango.node.tasks import backoff_delays, run_periodically
+from raftdjango.utils.files import durable
+from raftdjango.utils.files.space import LOG_BYTES_MIN, allowed_log_bytes
+from raftdjango.utils.files.sqlite_wal import WAL_SIZE_LIMIT_BYTES, read_wal_salts
 
 if TYPE_CHECKING:
-    from raftdjango.applier import Applier
-    from raftdjango.applier.checkpoints import CheckpointProgress
+    from raftdjango.node.applier import Applier
+    from raftdjango.node.applier.checkpoints import CheckpointProgress
     from raftdjango.node.context import Context
     from raftdjango.node.database.applier_runner import ApplierRunner
 

@@ -22,8 +22,8 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES
-from raftdjango.entries import Barrier
+from raftdjango.formats.entries import Barrier
+from raftdjango.node.applier.outcomes import PRUNE_INTERVAL_ENTRIES
 from raftdjango.node.archiving.clock import unix_ms
 from raftdjango.node.context import Component
 from raftdjango.node.expiry.restore_files import remove_restore_files

@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import remove_database
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.undo_backups import UNDO_BACKUP_DAYS, cutover_backups, undo_backups
-from raftdjango.fileio import unsynced
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.undo_backups import UNDO_BACKUP_DAYS, cutover_backups, undo_backups
+from raftdjango.node.applier import remove_database
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -6,8 +6,8 @@ import json
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio.durable import write_atomically
+from raftdjango.formats.data_dir import layout
+from raftdjango.utils.files.durable import write_atomically
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -16,9 +16,9 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.client import proposal_ids
-from raftdjango.client.local_database import connect_read_only
-from raftdjango.entries import (
+from raftdjango.backends.node_client import proposal_ids
+from raftdjango.backends.node_client.local_database import connect_read_only
+from raftdjango.formats.entries import (
     ApplyResultKind,
     BlindDelete,
     Command,
@@ -29,23 +29,23 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.entries.commands import EXACT_FORMAT_VERSION
-from raftdjango.entries.rows import row_digest
+from raftdjango.formats.entries.commands import EXACT_FORMAT_VERSION
+from raftdjango.formats.entries.rows import row_digest
+from raftdjango.formats.sql.schema import has_table
+from raftdjango.formats.system_tables.errors import EnvironmentFault
+from raftdjango.formats.system_tables.schema import read_state
 from raftdjango.node.archiving.clock import unix_ms
 from raftdjango.node.context import Component
 from raftdjango.node.problems import Blocks
 from raftdjango.node.raft.proposals.pending import INTERNAL_TIMEOUT_S, RequestFailure
 from raftdjango.node.tasks import offload
-from raftdjango.sql.schema import has_table
-from raftdjango.system_tables.errors import EnvironmentFault
-from raftdjango.system_tables.schema import read_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.applier import Applied
-    from raftdjango.entries import Operation, Row
+    from raftdjango.formats.entries import Operation, Row
+    from raftdjango.node.applier import Applied
     from raftdjango.node.raft.proposals.pending import Proposals
     from raftdjango.node.raft.state import GroupState
 

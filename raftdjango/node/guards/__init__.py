@@ -10,8 +10,8 @@ describes the consequences.
     lost_writes.py     detects that the cluster has lost committed entries after a disk rollback
     history.py         records the committed terms that are needed to detect lost writes
 
-`cloned_disks.py` stores its results through `raftdjango/data_dir/known_addresses.py`, and `link/`
-checks those results before every call.
+`cloned_disks.py` stores its results through `raftdjango/formats/data_dir/known_addresses.py`, and
+`link/` checks those results before every call.
 
 This package must not import `raft/`, which is a higher layer and keeps the history up to date.
 Guards that run in an open group therefore access its state through `member_context.MemberContext`.

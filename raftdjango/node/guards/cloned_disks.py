@@ -21,25 +21,25 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.identity import Identity, open_identity
-from raftdjango.data_dir.known_addresses import KnownAddresses, clone_reason, mark_as_clone
-from raftdjango.entries import MemberRole, member_name
-from raftdjango.messages.advice import ANOTHER, HERE, instruction
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.identity import Identity, open_identity
+from raftdjango.formats.data_dir.known_addresses import KnownAddresses, clone_reason, mark_as_clone
+from raftdjango.formats.entries import MemberRole, member_name
+from raftdjango.formats.wire.peer_pb2 import ClusterInfo
 from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.node.errors import LogLost, StartupError
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.client import HEALING, PROBE_TIMEOUT_S, CallFailed
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.problems import CLONE_ADVICE
-from raftdjango.wire.peer_pb2 import ClusterInfo
+from raftdjango.utils.advice import ANOTHER, HERE, instruction
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
     from raftdjango.conf import Settings
-    from raftdjango.system_tables.members import MemberRow
+    from raftdjango.formats.system_tables.members import MemberRow
 
 OWN_ADDRESS_TIMEOUT_S = 1.0
 """Timeout for probing this machine's own address. The timeout is short because some networks drop

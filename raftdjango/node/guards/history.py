@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError
 
 from raftdjango.conf import database_arguments
-from raftdjango.data_dir import layout
-from raftdjango.fileio.durable import write_atomically
-from raftdjango.messages.advice import instruction
-from raftdjango.wire.peer_pb2 import History
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.wire.peer_pb2 import History
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files.durable import write_atomically
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

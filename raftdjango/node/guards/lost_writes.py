@@ -22,27 +22,27 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
-from raftdjango.applier import copy_database, open_snapshot, remove_database
-from raftdjango.applier.restoring import RestoreFileMissing
 from raftdjango.conf import database_arguments
-from raftdjango.entries import MemberRole, member_name
-from raftdjango.fileio.durable import replacing
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.entries import MemberRole, member_name
+from raftdjango.formats.wire.peer_pb2 import History, MemberReport
+from raftdjango.node.applier import copy_database, open_snapshot, remove_database
+from raftdjango.node.applier.restoring import RestoreFileMissing
 from raftdjango.node.context import Component
 from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.node.guards.history import decode, describe_row_recovery, first_difference
 from raftdjango.node.link.calls import Declined, Resync
 from raftdjango.node.problems import ProblemKind, join_sentences
 from raftdjango.node.tasks import offload
-from raftdjango.wire.peer_pb2 import History, MemberReport
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files.durable import replacing
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftdjango.formats.system_tables.schema import AppliedState
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.context import Handlers
     from raftdjango.node.guards.member_context import MemberContext
-    from raftdjango.system_tables.schema import AppliedState
-    from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -10,10 +10,10 @@ from raftdjango.node.context import Context
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from raftdjango.formats.system_tables.schema import AppliedState
     from raftdjango.node.link.peers import Peers
     from raftdjango.node.link.roster import Roster
     from raftdjango.node.link.transport import Transport
-    from raftdjango.system_tables.schema import AppliedState
 
 
 class MemberContext(Context, ABC):

@@ -11,20 +11,20 @@ import sqlite3
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.client.local_database import connect_read_only
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.conf import database_arguments
-from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
-from raftdjango.messages.advice import command
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import names
-from raftdjango.sql.virtual_tables import virtual_tables
-from raftdjango.system_tables.schema import is_project_name
-from raftdjango.system_tables.transient import existing_transient_tables
+from raftdjango.formats.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import names
+from raftdjango.formats.sql.virtual_tables import virtual_tables
+from raftdjango.formats.system_tables.schema import is_project_name
+from raftdjango.formats.system_tables.transient import existing_transient_tables
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.wire.peer_pb2 import ClusterInfo
+    from raftdjango.formats.wire.peer_pb2 import ClusterInfo
 
 ROW_COUNT_UNKNOWN = -1
 COUNTED_ROWS_MAX = 5_000_000

@@ -19,7 +19,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import MemberRole
+from raftdjango.formats.entries import MemberRole
+from raftdjango.formats.wire.peer_pb2 import ClusterInfo
 from raftdjango.node.context import Component
 from raftdjango.node.guards.precedence import (
     ROW_COUNT_UNKNOWN,
@@ -33,7 +34,6 @@ from raftdjango.node.link.client import UNREACHABLE, CallFailed
 from raftdjango.node.link.timeouts import pause_after_rejection_s
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import offload, run_periodically
-from raftdjango.wire.peer_pb2 import ClusterInfo
 
 if TYPE_CHECKING:
     from raftdjango.node.context import Handlers

@@ -23,8 +23,8 @@ from raftcore.codec import decode_message, encode_message
 from raftcore.errors import Malformed
 from raftcore.messages import AppendEntries, ReadIndex, ReadIndexResponse
 from raftcore.types import EntryKind, data_bytes
+from raftdjango.formats.wire import peer_pb2 as pb
 from raftdjango.node.link.interface import Forward
-from raftdjango.wire import peer_pb2 as pb
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

@@ -15,8 +15,8 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar
 
 from raftcore.errors import Malformed
-from raftdjango.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join, StuckEntry
-from raftdjango.wire.status import Status
+from raftdjango.formats.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join, StuckEntry
+from raftdjango.formats.wire.status import Status
 
 if TYPE_CHECKING:
     from raftdjango.node.context import Handlers

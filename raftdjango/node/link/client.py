@@ -3,9 +3,9 @@
 `PostClient` sends ordinary POST requests. It blocks, so it must not be used on the event loop.
 `open_stream` runs on the event loop and asks the peer to upgrade the connection to a stream.
 
-Both use TLS even for an `http://` URL (see `client/peer_trust.py`). During an upgrade, they fall
-back to plain HTTP if the peer responds in plain text. They then send no data until a signed
-response has proved that the peer really runs a release that cannot encrypt.
+Both use TLS even for an `http://` URL (see `backends/node_client/peer_trust.py`). During an
+upgrade, they fall back to plain HTTP if the peer responds in plain text. They then send no data
+until a signed response has proved that the peer really runs a release that cannot encrypt.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import h11
 from aiohappyeyeballs import start_connection
 from google.protobuf.message import DecodeError
 
-from raftdjango.client.peer_trust import (
+from raftdjango.backends.node_client.peer_trust import (
     UnusableFile,
     client_context,
     derived_context,
@@ -31,7 +31,10 @@ from raftdjango.client.peer_trust import (
     stays_plain,
 )
 from raftdjango.conf import Settings
-from raftdjango.data_dir import plain_peers
+from raftdjango.formats.data_dir import plain_peers
+from raftdjango.formats.wire.certificate_names import PEER_NAME
+from raftdjango.formats.wire.peer_pb2 import Batch
+from raftdjango.formats.wire.releases import encrypts
 from raftdjango.node.link.direct import DirectAdapter, DirectSession, direct_socket
 from raftdjango.node.link.http.tls import describe_tls_error, is_plain_response
 from raftdjango.node.link.http.wire import CONNECTION_CLOSED, exchange
@@ -40,9 +43,6 @@ from raftdjango.node.link.signing import RESPONSE_HEADER, release_of
 from raftdjango.node.link.sockets import disable_write_buffering, wrap_in_streams
 from raftdjango.node.link.stream import SILENT
 from raftdjango.node.link.timeouts import AdaptiveTimeout
-from raftdjango.wire.certificate_names import PEER_NAME
-from raftdjango.wire.peer_pb2 import Batch
-from raftdjango.wire.releases import encrypts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

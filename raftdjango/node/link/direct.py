@@ -22,7 +22,7 @@ from urllib3 import HTTPConnectionPool, HTTPSConnectionPool
 from urllib3.connection import HTTPConnection, HTTPSConnection
 
 # That module keeps the original `ssl.create_default_context`, so it must be imported as early.
-import raftdjango.client.peer_trust  # noqa: F401
+import raftdjango.backends.node_client.peer_trust  # noqa: F401
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     from raftcore.messages import Message
     from raftcore.types import NodeId
-    from raftdjango.wire.peer_pb2 import (
+    from raftdjango.formats.wire.peer_pb2 import (
         Activity,
         ForwardResponse,
         LockMessage,

@@ -21,8 +21,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Protocol
 
+from raftdjango.formats.wire.peer_pb2 import Batch
 from raftdjango.node.tasks import next_tick
-from raftdjango.wire.peer_pb2 import Batch
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -35,6 +35,7 @@ from raftcore.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
+from raftdjango.formats.wire.peer_pb2 import LockMessage, MemberInfo, MemberReport
 from raftdjango.node.link.batches import (
     OVERHEAD_BYTES,
     decode_batch,
@@ -56,7 +57,6 @@ from raftdjango.node.link.signing import PROCESS_ID_BYTES, InvalidSignature, fra
 from raftdjango.node.link.stream import PeerStream
 from raftdjango.node.link.timeouts import pause_after_rejection_s
 from raftdjango.node.tasks import backoff_delays, offload, wait_for
-from raftdjango.wire.peer_pb2 import LockMessage, MemberInfo, MemberReport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence

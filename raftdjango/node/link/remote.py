@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, Self
 from urllib.parse import urlsplit
 
-from raftdjango.data_dir.identity import open_identity
-from raftdjango.data_dir.known_addresses import abandoned_addresses, clone_reason
-from raftdjango.data_dir.on_demand_files import on_demand_port, read_report
+from raftdjango.formats.data_dir.identity import open_identity
+from raftdjango.formats.data_dir.known_addresses import abandoned_addresses, clone_reason
+from raftdjango.formats.data_dir.on_demand_files import on_demand_port, read_report
 from raftdjango.node.link.client import (
     UNKNOWN_ADDRESS,
     UNREACHABLE,
@@ -31,10 +31,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from raftdjango.conf import Settings
-    from raftdjango.data_dir.identity import Identity
+    from raftdjango.formats.data_dir.identity import Identity
+    from raftdjango.formats.wire.peer_pb2 import Batch
     from raftdjango.node.link.calls import Call, Result
     from raftdjango.node.link.signing import PeerIdentity
-    from raftdjango.wire.peer_pb2 import Batch
 
 TIMEOUT_S = 30.0
 """Default request timeout, long enough for a node to flush an upload to disk."""

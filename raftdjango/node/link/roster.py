@@ -35,12 +35,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftcore.messages import AppendEntries, Heartbeat, PreVote, RequestVote, TimeoutNow
-from raftdjango.entries import FormCluster, MemberRole, member_id, member_name
-from raftdjango.fileio.durable import write_atomically
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import command, instruction
+from raftdjango.formats.entries import FormCluster, MemberRole, member_id, member_name
+from raftdjango.formats.system_tables.members import MemberRow
 from raftdjango.node.link.signing import PeerIdentity
-from raftdjango.system_tables.members import MemberRow
+from raftdjango.utils.advice import command, instruction
+from raftdjango.utils.files.durable import write_atomically
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping
@@ -158,7 +158,7 @@ class Roster:
         """Initialize the roster from the `NODES` setting.
 
         `state_file` stores the peers' incarnations and the reported cluster id across restarts.
-        `abandoned_addresses` must never be contacted (see `data_dir/known_addresses.py`).
+        `abandoned_addresses` must never be contacted (see `formats/data_dir/known_addresses.py`).
         """
         self.group = group
         self.abandoned_addresses = abandoned_addresses

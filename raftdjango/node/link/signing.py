@@ -40,7 +40,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
 
 from raftdjango import __version__
-from raftdjango.wire.releases import describe_old_release, is_supported
+from raftdjango.formats.wire.releases import describe_old_release, is_supported
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

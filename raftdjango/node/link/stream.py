@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Protocol, cast
 from google.protobuf.message import DecodeError
 
 from raftcore.errors import Malformed
+from raftdjango.formats.wire.peer_pb2 import Batch, NodeIdentity
 from raftdjango.node.link.batches import BatchAssembler, decode_batch
 from raftdjango.node.link.keepalive import PROBE, Keepalive
 from raftdjango.node.link.roster import PeerRejected
 from raftdjango.node.link.sockets import disable_write_buffering
-from raftdjango.wire.peer_pb2 import Batch, NodeIdentity
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -21,7 +21,9 @@ from typing import TYPE_CHECKING, Any, get_args
 
 from raftcore.messages import Message, PreVote, RequestVote
 from raftdjango.conf import AWAIT_ALL_VARIABLE
-from raftdjango.entries import MemberRole, member_name
+from raftdjango.formats.entries import MemberRole, member_name
+from raftdjango.formats.system_tables.members import MemberRow
+from raftdjango.formats.wire.peer_pb2 import Batch, Fragment
 from raftdjango.node.link.batches import (
     OVERHEAD_BYTES,
     BatchAssembler,
@@ -36,8 +38,6 @@ from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NOT_MEMBER_CODES, PeerRejected
 from raftdjango.node.link.signing import Signer
 from raftdjango.node.problems import CLONE_ADVICE
-from raftdjango.system_tables.members import MemberRow
-from raftdjango.wire.peer_pb2 import Batch, Fragment
 
 if TYPE_CHECKING:
     from asyncio import StreamWriter

@@ -57,15 +57,15 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import MEMBERS_FORMAT_VERSION, MemberRole, member_id, member_name
-from raftdjango.messages.advice import ANOTHER, command, instruction
+from raftdjango.formats.entries import MEMBERS_FORMAT_VERSION, MemberRole, member_id, member_name
 from raftdjango.node.link.roster import rejoin_advice
 from raftdjango.node.problems import CLONE_ADVICE
+from raftdjango.utils.advice import ANOTHER, command, instruction
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.system_tables.members import MemberRow
+    from raftdjango.formats.system_tables.members import MemberRow
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

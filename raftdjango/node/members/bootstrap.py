@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
 from raftcore.types import EntryKind, Role
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     BindIncarnation,
     FormCluster,
     MalformedCommand,
@@ -24,21 +24,21 @@ from raftdjango.entries import (
     decode_command,
     member_name,
 )
+from raftdjango.formats.wire.peer_pb2 import Join
 from raftdjango.node.context import Component
 from raftdjango.node.errors import StartupError
 from raftdjango.node.members.fetching import Admitted, Fetcher
 from raftdjango.node.problems import Blocks, ProblemKind, join_sentences
 from raftdjango.node.tasks import run_periodically
-from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftcore.types import Entry
+    from raftdjango.formats.system_tables.members import MemberRow
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.system_tables.members import MemberRow
-    from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
 

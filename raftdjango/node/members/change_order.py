@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.changes import AddLearner, Demote, Promote, Remove
 from raftcore.quorum import majority
-from raftdjango.entries import MemberRole
+from raftdjango.formats.entries import MemberRole
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING
 from raftcore.changes import Promote, Remove
 from raftcore.errors import ChangeRefused, NotLeader
 from raftcore.types import Role
-from raftdjango.entries import MEMBERS_FORMAT_VERSION, ChangeMember, MemberRole, member_name
+from raftdjango.formats.entries import MEMBERS_FORMAT_VERSION, ChangeMember, MemberRole, member_name
+from raftdjango.formats.wire.peer_pb2 import LockMessage
 from raftdjango.node.context import Component
 from raftdjango.node.members.change_order import LeaderView
 from raftdjango.node.members.departures import Departures
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import run_periodically
-from raftdjango.wire.peer_pb2 import LockMessage
 
 if TYPE_CHECKING:
     from raftcore import MemberStatus, Status

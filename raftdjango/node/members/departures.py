@@ -11,8 +11,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftdjango.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S
-from raftdjango.wire.peer_pb2 import LockMessage
+from raftdjango.formats.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S
+from raftdjango.formats.wire.peer_pb2 import LockMessage
 
 if TYPE_CHECKING:
     from raftdjango.node.raft.state import GroupState

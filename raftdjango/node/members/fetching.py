@@ -15,10 +15,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 from raftcore.codec import decode_snapshot_meta
 from raftcore.errors import Malformed
-from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
-from raftdjango.entries import FORMAT_VERSION, member_name
-from raftdjango.fileio.space import is_full
-from raftdjango.fileio.transfer import CorruptedInTransit
+from raftdjango.formats.data_dir.identity import open_identity, with_cluster, write_identity
+from raftdjango.formats.entries import FORMAT_VERSION, member_name
+from raftdjango.formats.wire.peer_pb2 import Join
 from raftdjango.node.database.installing import (
     Download,
     SnapshotUnconfirmed,
@@ -33,17 +32,18 @@ from raftdjango.node.link.roster import NOT_MEMBER_CODES, removed
 from raftdjango.node.members.versions import version_warnings, versions
 from raftdjango.node.problems import ProblemKind, join_sentences, with_reason
 from raftdjango.node.tasks import offload
-from raftdjango.wire.peer_pb2 import Join
+from raftdjango.utils.files.space import is_full
+from raftdjango.utils.files.transfer import CorruptedInTransit
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
     from pathlib import Path
 
     from raftcore.types import SnapshotMeta
+    from raftdjango.formats.system_tables.members import MemberRow
+    from raftdjango.formats.wire.peer_pb2 import CallEnvelope
     from raftdjango.node.context import Context
     from raftdjango.node.link.remote import Remote
-    from raftdjango.system_tables.members import MemberRow
-    from raftdjango.wire.peer_pb2 import CallEnvelope
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -15,10 +15,14 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import open_database
-from raftdjango.applier.restoring import copy_into
-from raftdjango.client.lost_database import is_nearly_empty
-from raftdjango.data_dir.corruption_report import remove_corruption_report, report_corruption
+from raftdjango.backends.node_client.lost_database import is_nearly_empty
+from raftdjango.formats.data_dir.corruption_report import (
+    remove_corruption_report,
+    report_corruption,
+)
+from raftdjango.formats.sql.integrity import describe_corruption, index_named_in, may_be_corruption
+from raftdjango.node.applier import open_database
+from raftdjango.node.applier.restoring import copy_into
 from raftdjango.node.database.corruption import BEING_CHECKED, CorruptionMonitor, inode
 from raftdjango.node.database.integrity_check import CorruptionFound
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
@@ -26,7 +30,6 @@ from raftdjango.node.database.stale_indexes import mark_all_stale
 from raftdjango.node.errors import DatabaseCorrupt
 from raftdjango.node.problems import ProblemKind, join_sentences
 from raftdjango.node.tasks import offload
-from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -17,18 +17,18 @@ import math
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     FORMAT_VERSION,
     MEMBERS_FORMAT_VERSION,
     ChangeMember,
     RaiseFormatVersion,
     member_name,
 )
+from raftdjango.formats.wire.peer_pb2 import MemberInfo, MemberReport
 from raftdjango.node.context import Component
 from raftdjango.node.raft.leader_info import build_member_info, current_leader_info
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import run_periodically
-from raftdjango.wire.peer_pb2 import MemberInfo, MemberReport
 
 if TYPE_CHECKING:
     from raftcore import Status

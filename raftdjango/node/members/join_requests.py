@@ -7,7 +7,8 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import ChangeMember, member_id, member_name
+from raftdjango.formats.entries import ChangeMember, member_id, member_name
+from raftdjango.formats.wire.peer_pb2 import Join
 from raftdjango.node.context import Component
 from raftdjango.node.guards.cloned_disks import probe_member
 from raftdjango.node.link.calls import INITIAL_MEMBER_CODE, Declined, JoinCluster
@@ -28,16 +29,15 @@ from raftdjango.node.raft.leader_info import current_leader_info
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.proposals.pending import RequestFailure
 from raftdjango.node.tasks import offload
-from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
     from raftcore import Status
-    from raftdjango.applier import Applied
+    from raftdjango.formats.system_tables.members import MemberRow
+    from raftdjango.node.applier import Applied
     from raftdjango.node.context import Handlers
     from raftdjango.node.link.signing import PeerIdentity
     from raftdjango.node.raft.proposals.pending import Proposals
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.system_tables.members import MemberRow
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -15,28 +15,28 @@ from typing import TYPE_CHECKING
 from raftcore.quorum import majority
 from raftcore.types import Role
 from raftdjango.conf import database_arguments
-from raftdjango.data_dir.divergence_marker import RESYNCS_MAX, DivergenceMarker
-from raftdjango.entries import RESTORE_FORMAT_VERSION, Compare
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.data_dir.divergence_marker import RESYNCS_MAX, DivergenceMarker
+from raftdjango.formats.entries import RESTORE_FORMAT_VERSION, Compare
+from raftdjango.formats.sql.integrity import index_named_in
 from raftdjango.node.database.comparing import Comparer, diverging_tables, fetch_digests
 from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import TIMEOUT_S
 from raftdjango.node.problems import ProblemKind, join_sentences
 from raftdjango.node.tasks import run_periodically
-from raftdjango.sql.integrity import index_named_in
+from raftdjango.utils.advice import instruction
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.applier.digests import Digests
+    from raftdjango.formats.wire.peer_pb2 import CallEnvelope
+    from raftdjango.node.applier.digests import Digests
     from raftdjango.node.database.corruption import CorruptionMonitor
     from raftdjango.node.database.integrity_check import CorruptionFound
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.link.calls import GetDigests
     from raftdjango.node.raft.proposals.pending import Proposals
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.wire.peer_pb2 import CallEnvelope
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -6,13 +6,13 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.client.peer_trust import stays_plain
-from raftdjango.data_dir import plain_peers
-from raftdjango.entries import MemberRole
+from raftdjango.backends.node_client.peer_trust import stays_plain
+from raftdjango.formats.data_dir import plain_peers
+from raftdjango.formats.entries import MemberRole
+from raftdjango.formats.wire.releases import encrypts
 from raftdjango.node.context import Component
 from raftdjango.node.link.calls import AdmitPlainPeers, Declined
 from raftdjango.node.members.versions import PACKAGE
-from raftdjango.wire.releases import encrypts
 
 if TYPE_CHECKING:
     from raftdjango.node.context import Handlers
@@ -22,7 +22,7 @@ logger = logging.getLogger("raftdjango.node")
 
 
 class PlainPeersGuard(Component):
-    """Maintains the record of `data_dir/plain_peers.py`, which all groups of a node share."""
+    """Maintains the record that all groups of a node share (`formats/data_dir/plain_peers.py`)."""
 
     def __init__(self, state: GroupState) -> None:
         self._state = state

@@ -26,8 +26,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftcore.starting import align
-from raftdjango.applier import EnvironmentFault
-from raftdjango.data_dir.divergence_marker import mark_replaced
+from raftdjango.formats.data_dir.divergence_marker import mark_replaced
+from raftdjango.node.applier import EnvironmentFault
 from raftdjango.node.database.installing import install, received_snapshot_path
 from raftdjango.node.errors import LogLost
 from raftdjango.node.guards.history import save_history
@@ -41,10 +41,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftcore.types import SnapshotMeta
+    from raftdjango.formats.system_tables.members import MemberRow
+    from raftdjango.formats.wire.peer_pb2 import Join
     from raftdjango.node.context import Context
     from raftdjango.node.members.successor import Successor
-    from raftdjango.system_tables.members import MemberRow
-    from raftdjango.wire.peer_pb2 import Join
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -21,24 +21,24 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import database_arguments
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
-from raftdjango.entries import MemberRole, member_name
-from raftdjango.fileio import durable, unsynced
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.identity import open_identity, with_cluster, write_identity
+from raftdjango.formats.entries import MemberRole, member_name
+from raftdjango.formats.system_tables.schema import AppliedState
+from raftdjango.formats.wire.peer_pb2 import Join
 from raftdjango.node.errors import LogLost, StartupError
 from raftdjango.node.raft.watermarks import mark_entries_lost, remove_watermarks
 from raftdjango.node.startup_checks import check_database_owner
-from raftdjango.system_tables.schema import AppliedState
-from raftdjango.wire.peer_pb2 import Join
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files import durable, unsynced
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from raftdjango.data_dir.identity import Identity
+    from raftdjango.formats.data_dir.identity import Identity
+    from raftdjango.formats.system_tables.members import MemberRow
     from raftdjango.node.context import Context
-    from raftdjango.system_tables.members import MemberRow
 
 
 class Successor:

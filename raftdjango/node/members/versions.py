@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import django
 
 from raftdjango import __version__
-from raftdjango.wire.releases import major_minor
+from raftdjango.formats.wire.releases import major_minor
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

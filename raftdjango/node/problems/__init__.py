@@ -12,12 +12,6 @@ another sentence: place it after that sentence with `with_reason` or `join_sente
 docs/internals/architecture.md lists the steps under "How a problem is reported".
 """
 
-from raftdjango.messages.wording import (
-    describe_not_ready,
-    join_sentences,
-    sentence,
-    with_reason,
-)
 from raftdjango.node.problems.active import Problems
 from raftdjango.node.problems.kinds import (
     CLONE_ADVICE,
@@ -27,6 +21,12 @@ from raftdjango.node.problems.kinds import (
     Severity,
 )
 from raftdjango.node.problems.record import Problem, manual_entry
+from raftdjango.utils.wording import (
+    describe_not_ready,
+    join_sentences,
+    sentence,
+    with_reason,
+)
 
 __all__ = [
     "CLONE_ADVICE",

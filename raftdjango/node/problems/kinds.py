@@ -31,8 +31,8 @@ from dataclasses import dataclass
 from enum import Enum, Flag, IntEnum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.manual import help_command
-from raftdjango.messages.advice import (
+from raftdjango.formats.wire.status import MemberState
+from raftdjango.utils.advice import (
     ANOTHER,
     CONTAINER,
     OWN_TOOLS,
@@ -40,7 +40,7 @@ from raftdjango.messages.advice import (
     offline_instruction,
     reader,
 )
-from raftdjango.wire.status import MemberState
+from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import database_arguments
-from raftdjango.manual import help_command
-from raftdjango.messages.wording import describe_not_ready, sentence
 from raftdjango.node.problems.kinds import Blocks, ProblemKind, Subject
+from raftdjango.utils.manual import help_command
+from raftdjango.utils.wording import describe_not_ready, sentence
 
 if TYPE_CHECKING:
+    from raftdjango.formats.wire.status import ClusterProblem, MemberProblem
     from raftdjango.node.problems.kinds import Severity
-    from raftdjango.wire.status import ClusterProblem, MemberProblem
 
 
 @dataclass(frozen=True, kw_only=True)

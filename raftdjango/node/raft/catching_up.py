@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import Applier, ApplyGate, open_database
+from raftdjango.node.applier import Applier, ApplyGate, open_database
 from raftdjango.node.database.applier_runner import apply_log
 from raftdjango.node.raft.stuck.decision import rejections_in
 

@@ -28,8 +28,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import LogNotCompacted
-from raftdjango.entries import MemberRole
-from raftdjango.fileio.space import LOG_BYTES_MIN, allowed_log_bytes
+from raftdjango.formats.entries import MemberRole
+from raftdjango.formats.wire.peer_pb2 import MemberReport
 from raftdjango.node.context import Component
 from raftdjango.node.guards.history import save_history
 from raftdjango.node.limits import (
@@ -42,7 +42,7 @@ from raftdjango.node.limits import (
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import offload, run_periodically
-from raftdjango.wire.peer_pb2 import MemberReport
+from raftdjango.utils.files.space import LOG_BYTES_MIN, allowed_log_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -50,10 +50,10 @@ if TYPE_CHECKING:
 
     from raftcore import Status
     from raftcore.effects import Compact
+    from raftdjango.formats.wire.peer_pb2 import MemberInfo
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.wire.peer_pb2 import MemberInfo
 
 logger = logging.getLogger("raftdjango.node")
 

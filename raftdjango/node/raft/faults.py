@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING
 
 from raftcore.errors import EntriesLost, InvariantViolation
 from raftcore.storage.errors import LogDamaged
-from raftdjango.applier.restoring import RestoreFileMissing
 from raftdjango.conf import database_arguments, raw_settings
-from raftdjango.fileio.space import is_full
-from raftdjango.messages.advice import command, instruction, offline_instruction
+from raftdjango.node.applier.restoring import RestoreFileMissing
 from raftdjango.node.problems import ProblemKind, sentence, with_reason
 from raftdjango.node.raft import full_disk
 from raftdjango.node.raft.watermarks import mark_entries_lost
+from raftdjango.utils.advice import command, instruction, offline_instruction
+from raftdjango.utils.files.space import is_full
 
 if TYPE_CHECKING:
     from raftdjango.node.raft.state import GroupState

@@ -15,11 +15,11 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio.space import describe_shortage, is_writable
 from raftdjango.node.context import SpaceRetry
 from raftdjango.node.database.reserve import ReserveReached, tightest_need
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import offload
+from raftdjango.utils.files.space import describe_shortage, is_writable
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.wire.peer_pb2 import MemberInfo
+from raftdjango.formats.wire.peer_pb2 import MemberInfo
 
 if TYPE_CHECKING:
     from raftcore import Status

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING
 
 from raftcore.errors import NotLeader, TransferRefused
 from raftcore.types import Role
-from raftdjango.entries import member_name
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.wire.peer_pb2 import MemberInfo, MemberReport
 from raftdjango.node.limits import DRAIN_TIMEOUT_S, TRANSFER_TIMEOUT_S
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import wait_until
-from raftdjango.wire.peer_pb2 import MemberInfo, MemberReport
-from raftdjango.write_lock.leader import HANDOVER_REPORTS_TIMEOUT_S
+from raftdjango.node.write_lock.leader import HANDOVER_REPORTS_TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raftcore import Status
     from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.write_lock.node import Locks
+    from raftdjango.node.write_lock.node import Locks
 
 LEADER_AGE_MS_MIN = 10_000
 """Minimum time that a node must lead a group before the group can be rebalanced."""

@@ -20,13 +20,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftcore.types import EntryKind
-from raftdjango.entries import member_name
-from raftdjango.entries.outline import Effect, effect_of
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.entries.outline import Effect, effect_of
+from raftdjango.formats.wire.lock_limits import LONG_MIGRATION_S
+from raftdjango.formats.wire.peer_pb2 import MemberReport
 from raftdjango.node.database.long_entry import LONG_ENTRY_THRESHOLD_S
 from raftdjango.node.problems import Blocks, ProblemKind
 from raftdjango.node.raft.state import REPORT_AGE_S_MAX
-from raftdjango.wire.lock_limits import LONG_MIGRATION_S
-from raftdjango.wire.peer_pb2 import MemberReport
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

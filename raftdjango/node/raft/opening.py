@@ -18,14 +18,15 @@ from raftcore import Config, Membership, RaftCore
 from raftcore.errors import InvariantViolation
 from raftcore.storage.errors import LogDamaged, StorageError
 from raftcore.storage.wal import WriteAheadLog
-from raftdjango.applier import Applier, EnvironmentFault, open_database
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.boot_marker import record_clean_stop
-from raftdjango.data_dir.database_marker import record_database
-from raftdjango.data_dir.divergence_marker import mark_lost_commits
-from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
-from raftdjango.data_dir.known_addresses import abandoned_addresses
-from raftdjango.fileio.durable import sync_database
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.boot_marker import record_clean_stop
+from raftdjango.formats.data_dir.database_marker import record_database
+from raftdjango.formats.data_dir.divergence_marker import mark_lost_commits
+from raftdjango.formats.data_dir.identity import open_identity, with_cluster, write_identity
+from raftdjango.formats.data_dir.known_addresses import abandoned_addresses
+from raftdjango.formats.sql.integrity import describe_corruption, may_be_corruption
+from raftdjango.formats.system_tables.members import read_members
+from raftdjango.node.applier import Applier, EnvironmentFault, open_database
 from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.errors import (
@@ -41,16 +42,15 @@ from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.stuck.record import RejectionRecord
 from raftdjango.node.raft.watermarks import WatermarkFile, check_log_end, read_watermarks
 from raftdjango.node.startup_checks import check_applied_state, save_stop_index
-from raftdjango.sql.integrity import describe_corruption, may_be_corruption
-from raftdjango.system_tables.members import read_members
+from raftdjango.utils.files.durable import sync_database
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.conf import Settings
-    from raftdjango.data_dir.identity import Identity
-    from raftdjango.system_tables.members import MemberRow
-    from raftdjango.wire.peer_pb2 import History
+    from raftdjango.formats.data_dir.identity import Identity
+    from raftdjango.formats.system_tables.members import MemberRow
+    from raftdjango.formats.wire.peer_pb2 import History
 
 logger = logging.getLogger("raftdjango.node")
 

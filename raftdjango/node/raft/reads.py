@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftcore.effects import ReadReady
-from raftdjango.client import proposal_ids
-from raftdjango.entries import Barrier, Command, encode_command
+from raftdjango.backends.node_client import proposal_ids
+from raftdjango.formats.entries import Barrier, Command, encode_command
 from raftdjango.node.limits import WAITING_READS_MAX
 from raftdjango.node.raft.proposals.pending import (
     NO_LEADER_MESSAGE,
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftcore.effects import ReadRefused
-    from raftdjango.applier import Applied
+    from raftdjango.node.applier import Applied
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.raft.migrations import Migrations

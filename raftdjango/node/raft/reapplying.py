@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir.boot_marker import must_reapply_log, record_boot
+from raftdjango.formats.data_dir.boot_marker import must_reapply_log, record_boot
 from raftdjango.node.problems import Blocks, ProblemKind
 
 if TYPE_CHECKING:

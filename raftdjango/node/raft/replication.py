@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Protocol
 from raftcore.effects import Persist, RoleChanged
 from raftcore.messages import AppendEntries, Message, TimeoutNow
 from raftcore.types import HardState, Role, data_bytes
-from raftdjango.entries import member_name
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.wire.peer_pb2 import ForwardResponse, LockMessage, MemberInfo, MemberReport
 from raftdjango.node.context import Component
 from raftdjango.node.guards import history
 from raftdjango.node.limits import (
@@ -44,7 +45,6 @@ from raftdjango.node.raft.proposals.pending import (
 from raftdjango.node.raft.proposals.write_path import WritePath
 from raftdjango.node.raft.reads import BarrierReads, IndexReads
 from raftdjango.node.tasks import offload, run_periodically, wait_until
-from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage, MemberInfo, MemberReport
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
-from raftdjango.entries import member_name
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.wire.peer_pb2 import MemberReport
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.guards.member_context import MemberContext
 from raftdjango.node.link.peers import Peers
@@ -14,16 +15,15 @@ from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.ticker import Ticker
 from raftdjango.node.raft.watermarks import mark_entries_lost
-from raftdjango.wire.peer_pb2 import MemberReport
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from raftdjango.formats.system_tables.members import MemberRow
+    from raftdjango.formats.system_tables.schema import AppliedState
     from raftdjango.node.context import Handlers, Process
     from raftdjango.node.link.interface import PeerItem
     from raftdjango.node.raft.opening import OpenedGroup
-    from raftdjango.system_tables.members import MemberRow
-    from raftdjango.system_tables.schema import AppliedState
 
 REPORT_AGE_S_MAX = 3.0
 """A member counts as serving requests only if its last report is at most this old."""

@@ -22,9 +22,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from raftdjango.data_dir import boot_marker, layout
-from raftdjango.fileio import durable, unsynced
+from raftdjango.formats.data_dir import boot_marker, layout
 from raftdjango.node.errors import LogLost
+from raftdjango.utils.files import durable, unsynced
 
 _LOG_RECORD = struct.Struct("<QQ")
 """The segment number and the offset within that segment."""

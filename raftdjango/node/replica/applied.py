@@ -10,18 +10,18 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Protocol
 
 from raftcore.storage.errors import StorageError
-from raftdjango.entries.feed import FeedEntry
+from raftdjango.formats.entries.feed import FeedEntry
+from raftdjango.formats.wire.replica_pb2 import Entries, Position
 from raftdjango.node.archiving.applied import FeedGap, feed_entry, read_log, term_and_time
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 from raftdjango.node.link.batches import ITEM_BYTES
 from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.node.tasks import offload
-from raftdjango.wire.replica_pb2 import Entries, Position
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from raftdjango.applier import Applied
+    from raftdjango.node.applier import Applied
     from raftdjango.node.archiving.feed import Feed
     from raftdjango.node.raft.state import GroupState
 

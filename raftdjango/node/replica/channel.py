@@ -7,9 +7,9 @@ import logging
 from collections import deque
 from typing import TYPE_CHECKING
 
+from raftdjango.formats.wire.replica_pb2 import Fragment, Frame
 from raftdjango.node.link.batches import FRAGMENT_BYTES, OVERHEAD_BYTES
 from raftdjango.node.link.stream import SignedStream
-from raftdjango.wire.replica_pb2 import Fragment, Frame
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings

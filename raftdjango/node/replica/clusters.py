@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
-from raftdjango.fileio import durable
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files import durable
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,14 +10,14 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.client import proposal_ids
-from raftdjango.entries import Command, Compare, encode_command
+from raftdjango.backends.node_client import proposal_ids
+from raftdjango.formats.entries import Command, Compare, encode_command
+from raftdjango.formats.wire.application_pb2 import Propose, Request
 from raftdjango.node.database.comparing import POLL_INTERVAL_S, Comparer, fetch_digests
 from raftdjango.node.replica.uplink import SourceLost
-from raftdjango.wire.application_pb2 import Propose, Request
 
 if TYPE_CHECKING:
-    from raftdjango.applier.digests import Digests
+    from raftdjango.node.applier.digests import Digests
     from raftdjango.node.database.corruption import CorruptionMonitor
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.replica.relay import Relay

@@ -14,10 +14,17 @@ from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING
 
 from raftcore.types import Entry, EntryKind
-from raftdjango.applier import Applier, EnvironmentFault, open_database
-from raftdjango.applier.restoring import RestoreFileMissing
-from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker, write_marker
-from raftdjango.fileio.space import is_full
+from raftdjango.formats.data_dir.divergence_marker import (
+    DivergenceMarker,
+    read_marker,
+    write_marker,
+)
+from raftdjango.formats.sql.integrity import describe_corruption, may_be_corruption
+from raftdjango.formats.system_tables.members import read_members
+from raftdjango.formats.system_tables.schema import AppliedState, last_proposal, read_state
+from raftdjango.formats.wire.replica_pb2 import Position
+from raftdjango.node.applier import Applier, EnvironmentFault, open_database
+from raftdjango.node.applier.restoring import RestoreFileMissing
 from raftdjango.node.database.corruption import CorruptionMonitor
 from raftdjango.node.database.installing import install
 from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S, LocalDatabase
@@ -25,15 +32,12 @@ from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.errors import SnapshotNeeded, StartupError
 from raftdjango.node.problems import with_reason
 from raftdjango.node.replica.applied import position_of
-from raftdjango.sql.integrity import describe_corruption, may_be_corruption
-from raftdjango.system_tables.members import read_members
-from raftdjango.system_tables.schema import AppliedState, last_proposal, read_state
-from raftdjango.wire.replica_pb2 import Position
+from raftdjango.utils.files.space import is_full
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.formats.entries.feed import FeedEntry
     from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.replica.state import ReplicaState
 

@@ -8,9 +8,9 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
-from raftdjango.data_dir.divergence_marker import read_marker
-from raftdjango.entries import FORMAT_VERSION
-from raftdjango.fileio.transfer import CorruptedInTransit
+from raftdjango.formats.data_dir.divergence_marker import read_marker
+from raftdjango.formats.entries import FORMAT_VERSION
+from raftdjango.formats.wire.replica_pb2 import Follow, Frame, SourceInfo
 from raftdjango.node.context import Component
 from raftdjango.node.database.installing import Download, SnapshotUnconfirmed, partial_snapshots
 from raftdjango.node.errors import SnapshotNeeded
@@ -23,14 +23,14 @@ from raftdjango.node.replica.clusters import Lineage
 from raftdjango.node.replica.spool import Spool
 from raftdjango.node.replica.state import describe_source_failure
 from raftdjango.node.replica.uplink import SourceLost, Uplink
-from raftdjango.wire.replica_pb2 import Follow, Frame, SourceInfo
+from raftdjango.utils.files.transfer import CorruptedInTransit
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from raftdjango.formats.wire.replica_pb2 import Entries
     from raftdjango.node.replica.relay import Relay
     from raftdjango.node.replica.state import ReplicaState
-    from raftdjango.wire.replica_pb2 import Entries
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -10,6 +10,8 @@ import sqlite3
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftdjango.formats.system_tables.changes import ALL_TABLES
+from raftdjango.formats.wire.replica_pb2 import SourceInfo
 from raftdjango.node.context import Components
 from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.errors import StartupError
@@ -29,17 +31,15 @@ from raftdjango.node.status.readiness import Readiness, not_ready_reason
 from raftdjango.node.status.slowness import SlownessMonitor
 from raftdjango.node.status.summary import replica_health
 from raftdjango.node.tasks import Tasks, run_periodically, wait_until
-from raftdjango.system_tables.changes import ALL_TABLES
-from raftdjango.wire.replica_pb2 import SourceInfo
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping, Sequence
 
-    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.formats.entries.feed import FeedEntry
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.app_socket.server import Responder, Session
     from raftdjango.node.context import Handlers
     from raftdjango.node.errors import SnapshotNeeded
-    from raftdjango.wire.status import Status
 
 
 class Replica(LifeCycle[ReplicaState]):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import member_name
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.wire.replica_pb2 import SourceInfo
 from raftdjango.node.app_socket.sessions import AppSession
 from raftdjango.node.context import Component
 from raftdjango.node.database.snapshots import SnapshotServer
@@ -13,14 +14,13 @@ from raftdjango.node.replica.applied import LogEntries
 from raftdjango.node.replica.source import Source, replica_call_handlers
 from raftdjango.node.replica.tree.member import MemberTree
 from raftdjango.node.status.readiness import may_serve_reads, not_ready_reason
-from raftdjango.wire.replica_pb2 import SourceInfo
 
 if TYPE_CHECKING:
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.app_socket.server import Responder, Session
     from raftdjango.node.app_socket.sessions import ServedGroup
     from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.database.comparing import Comparer
-    from raftdjango.wire.status import Status
 
 
 class MemberSource(Component):

@@ -8,20 +8,20 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from raftdjango.client.local_database import local_state
-from raftdjango.client.peer_trust import is_loopback
+from raftdjango.backends.node_client.local_database import local_state
+from raftdjango.backends.node_client.peer_trust import is_loopback
 from raftdjango.conf import NODE_ID_VARIABLE, database_arguments
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.database_marker import record_database, recorded_database
-from raftdjango.data_dir.replica_marker import mark_as_replica
-from raftdjango.fileio import durable
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.database_marker import record_database, recorded_database
+from raftdjango.formats.data_dir.replica_marker import mark_as_replica
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import StartupError
 from raftdjango.node.process import Node
 from raftdjango.node.replica.life_cycle import Replica
 from raftdjango.node.replica.state import ReplicaState
 from raftdjango.node.startup_checks import check_database_file, check_permissions
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files import durable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -20,10 +20,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftdjango import __version__
-from raftdjango.node.app_socket.sessions import REQUEST_TIMEOUT_S_MAX, check_hello
-from raftdjango.node.problems import describe_not_ready, join_sentences
-from raftdjango.node.raft.proposals.pending import PROGRESS_NOTICE_INTERVAL_S
-from raftdjango.wire.application_pb2 import (
+from raftdjango.formats.wire.application_pb2 import (
     ErrorResponse,
     KeepLock,
     LockState,
@@ -31,19 +28,22 @@ from raftdjango.wire.application_pb2 import (
     Response,
     Unlock,
 )
-from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
-from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
-from raftdjango.wire.replica_pb2 import Frame, Relayed
-from raftdjango.write_lock.fairness import LockFairness
-from raftdjango.write_lock.node import LAG_MAX
+from raftdjango.formats.wire.legacy_texts import NOTHING_WRITTEN
+from raftdjango.formats.wire.lock_limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.formats.wire.replica_pb2 import Frame, Relayed
+from raftdjango.node.app_socket.sessions import REQUEST_TIMEOUT_S_MAX, check_hello
+from raftdjango.node.problems import describe_not_ready, join_sentences
+from raftdjango.node.raft.proposals.pending import PROGRESS_NOTICE_INTERVAL_S
+from raftdjango.node.write_lock.fairness import LockFairness
+from raftdjango.node.write_lock.node import LAG_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.app_socket.frames import ParsedRequest
     from raftdjango.node.app_socket.server import Responder
     from raftdjango.node.replica.state import ReplicaState
-    from raftdjango.wire.status import Status
 
 GRANT_TIMEOUT_S = 0.5
 """Default time allowed for a replica to catch up after it is granted the write lock. When this time

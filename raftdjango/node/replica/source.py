@@ -11,6 +11,9 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from raftdjango.formats.wire.application_pb2 import Request, Response
+from raftdjango.formats.wire.peer_pb2 import Batch, CallEnvelope
+from raftdjango.formats.wire.replica_pb2 import Frame, Position, Relayed, SourceInfo
 from raftdjango.node.app_socket.frames import parse_frame, parse_large_frame
 from raftdjango.node.app_socket.server import INLINE_FRAME_BYTES_MAX, Responder
 from raftdjango.node.archiving.applied import FeedGap
@@ -26,13 +29,11 @@ from raftdjango.node.replica.channel import (
     Channel,
 )
 from raftdjango.node.tasks import offload
-from raftdjango.wire.application_pb2 import Request, Response
-from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
-from raftdjango.wire.replica_pb2 import Frame, Position, Relayed, SourceInfo
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 
+    from raftdjango.formats.wire.replica_pb2 import Follow
     from raftdjango.node.app_socket.server import Session
     from raftdjango.node.context import Context, Handlers
     from raftdjango.node.database.comparing import Comparer
@@ -41,7 +42,6 @@ if TYPE_CHECKING:
     from raftdjango.node.replica.applied import AppliedEntries
     from raftdjango.node.replica.tree.exchange import TreeExchange
     from raftdjango.node.replica.tree.member import MemberTree
-    from raftdjango.wire.replica_pb2 import Follow
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -11,7 +11,7 @@ from collections import deque
 from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
-from raftdjango.wire.replica_pb2 import Entries
+from raftdjango.formats.wire.replica_pb2 import Entries
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -5,24 +5,24 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir.divergence_marker import DivergenceMarker, write_marker
-from raftdjango.entries import MemberRole, member_name
+from raftdjango.formats.data_dir.divergence_marker import DivergenceMarker, write_marker
+from raftdjango.formats.entries import MemberRole, member_name
+from raftdjango.formats.wire.replica_pb2 import SourceInfo
 from raftdjango.node.context import Context
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.limits import READY_LAG_MAX
 from raftdjango.node.problems import ProblemKind, join_sentences, with_reason
 from raftdjango.node.tasks import Tasks
-from raftdjango.wire.replica_pb2 import SourceInfo
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
+    from raftdjango.formats.system_tables.members import MemberRow
+    from raftdjango.formats.wire.replica_pb2 import Position
     from raftdjango.node.context import Process
     from raftdjango.node.replica.database import ReplicaDatabase
     from raftdjango.node.replica.uplink import Uplink
-    from raftdjango.system_tables.members import MemberRow
-    from raftdjango.wire.replica_pb2 import Position
 
 
 def describe_source_failure(url: str, reason: str) -> str:

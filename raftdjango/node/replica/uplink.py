@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.formats.wire.peer_pb2 import Batch, CallEnvelope
+from raftdjango.formats.wire.releases import encrypts
+from raftdjango.formats.wire.replica_pb2 import Frame
 from raftdjango.node.link.client import (
     NO_STREAM,
     CallFailed,
@@ -22,9 +25,6 @@ from raftdjango.node.replica.channel import (
     WINDOW_BYTES,
     Channel,
 )
-from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
-from raftdjango.wire.releases import encrypts
-from raftdjango.wire.replica_pb2 import Frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable

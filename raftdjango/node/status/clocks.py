@@ -9,8 +9,8 @@ from __future__ import annotations
 from statistics import median_low
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import member_name
-from raftdjango.wire.peer_pb2 import MemberReport
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.wire.peer_pb2 import MemberReport
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

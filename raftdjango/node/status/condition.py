@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftdjango.formats.wire.status import MemberState
 from raftdjango.node.problems import Problem, ProblemKind, Severity
-from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -10,16 +10,16 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import SERVING_FILE_VARIABLE
-from raftdjango.fileio.sqlite_wal import size_with_wal
-from raftdjango.machine import transaction_memory
 from raftdjango.node.members.versions import versions
+from raftdjango.utils import transaction_memory
+from raftdjango.utils.files.sqlite_wal import size_with_wal
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from raftdjango.formats.wire.peer_pb2 import MemberReport
     from raftdjango.node.context import Context
     from raftdjango.node.link.http.server import HttpServer
-    from raftdjango.wire.peer_pb2 import MemberReport
 
 CACHE_TTL_S = 5.0
 """How long the sizes, the spare memory and the result of the certificate check are cached."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import MemberRole, member_name
+from raftdjango.formats.entries import MemberRole, member_name
 from raftdjango.node.context import Component
 from raftdjango.node.problems import ProblemKind, join_sentences
 from raftdjango.node.raft.leader_info import current_leader_info
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
     from raftcore import MemberStatus as CoreMemberStatus
     from raftcore import Status as CoreStatus
+    from raftdjango.formats.system_tables.members import MemberRow
+    from raftdjango.formats.wire.peer_pb2 import MemberInfo, MemberProgress
+    from raftdjango.formats.wire.status import MemberStatus, Status
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.system_tables.members import MemberRow
-    from raftdjango.wire.peer_pb2 import MemberInfo, MemberProgress
-    from raftdjango.wire.status import MemberStatus, Status
 
 
 @dataclass(frozen=True)

@@ -17,8 +17,8 @@ from raftdjango.node.problems import (
 if TYPE_CHECKING:
     import asyncio
 
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.context import Context
-    from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
 

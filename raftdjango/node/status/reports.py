@@ -11,8 +11,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import is_cache_only
-from raftdjango.entries import member_name
-from raftdjango.machine.wall_clock import wall_time
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.wire.peer_pb2 import MemberReport
+from raftdjango.formats.wire.status import MemberState, unreported_row
 from raftdjango.node.context import Component
 from raftdjango.node.members.versions import version_warnings
 from raftdjango.node.problems import Problem, ProblemKind
@@ -23,19 +24,18 @@ from raftdjango.node.status.condition import LAG_ENTRIES_MAX, ApplyDelay, evalua
 from raftdjango.node.status.readiness import readiness_problem
 from raftdjango.node.status.site_checks import RecordReader, parse_record
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES, summarize
-from raftdjango.wire.peer_pb2 import MemberReport
-from raftdjango.wire.status import MemberState, unreported_row
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from raftdjango.formats.wire.status import CheckRecord, MemberStatus, RehearsalStatus, Status
     from raftdjango.node.context import Handlers
     from raftdjango.node.guards.lost_writes import LostWritesGuard
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
     from raftdjango.node.status.machine import MachineInfo
-    from raftdjango.wire.status import CheckRecord, MemberStatus, RehearsalStatus, Status
-    from raftdjango.write_lock.fairness import LockFairness
+    from raftdjango.node.write_lock.fairness import LockFairness
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.wire.status import MemberState
+from raftdjango.formats.wire.status import MemberState
 
 if TYPE_CHECKING:
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.database.comparing import Comparer
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.reports import MemberReports
-    from raftdjango.wire.status import Status
 
 
 class ReportedStatus:

@@ -12,16 +12,16 @@ import json
 import time
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio import unsynced
-from raftdjango.machine.wall_clock import wall_time
+from raftdjango.formats.data_dir import layout
 from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from pathlib import Path
 
-    from raftdjango.wire.status import CheckProblem, CheckRecord, Status
+    from raftdjango.formats.wire.status import CheckProblem, CheckRecord, Status
 
 STALE_AFTER_S = 300
 """Results are discarded at this age. A slow mail server can hold up the service for minutes."""

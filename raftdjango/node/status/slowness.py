@@ -12,7 +12,7 @@ from raftdjango.node.tasks import next_tick
 if TYPE_CHECKING:
     from raftdjango.node.context import Context
     from raftdjango.node.database.local import LocalDatabase
-    from raftdjango.write_lock.fairness import LockFairness
+    from raftdjango.node.write_lock.fairness import LockFairness
 
 CHECK_INTERVAL_S = 1.0
 

@@ -20,19 +20,19 @@ from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
 from raftdjango.conf import DEFAULT_URL
-from raftdjango.messages.advice import (
+from raftdjango.formats.wire.status import Health, MemberState, health_label, healthy_status
+from raftdjango.node.problems import Problem, ProblemKind, Severity, describe_not_ready
+from raftdjango.utils.advice import (
     CONTAINER,
     OWN_TOOLS,
     instruction,
     reader,
 )
-from raftdjango.node.problems import Problem, ProblemKind, Severity, describe_not_ready
-from raftdjango.wire.status import Health, MemberState, health_label, healthy_status
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from raftdjango.wire.status import HealthStatus, MemberStatus, Status
+    from raftdjango.formats.wire.status import HealthStatus, MemberStatus, Status
 
 SILENT_STATES = (MemberState.DOWN, MemberState.UNKNOWN)
 SERVING_STATES = (MemberState.UP, MemberState.BEHIND)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.wire.application_pb2 import LockRequest
+    from raftdjango.formats.wire.application_pb2 import LockRequest
 
 
 class Drain:

@@ -36,24 +36,29 @@ from dataclasses import dataclass, field
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Protocol
 
-from raftdjango.entries import MalformedCommand, WaitPolicy, member_name
-from raftdjango.entries.locked_rows import PackedRowId, decode_locked_rows, is_write, written_rows
-from raftdjango.wire.lock_limits import (
+from raftdjango.formats.entries import MalformedCommand, WaitPolicy, member_name
+from raftdjango.formats.entries.locked_rows import (
+    PackedRowId,
+    decode_locked_rows,
+    is_write,
+    written_rows,
+)
+from raftdjango.formats.wire.lock_limits import (
     DEFAULT_HOLD_LIMIT_S,
     LOCKED_ROWS_MAX,
     LOCKED_ROWS_TOTAL_MAX,
     LOCKING_TRANSACTIONS_MAX,
     ROW_LOCK_TIMEOUT_S,
 )
-from raftdjango.wire.peer_pb2 import LockMessage
-from raftdjango.wire.placement import NotAppended
-from raftdjango.write_lock.rows import RowLocks, RowsResult
-from raftdjango.write_lock.witness import Witness
+from raftdjango.formats.wire.peer_pb2 import LockMessage
+from raftdjango.formats.wire.placement import NotAppended
+from raftdjango.node.write_lock.rows import RowLocks, RowsResult
+from raftdjango.node.write_lock.witness import Witness
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftdjango.wire.status import LocksStatus
+    from raftdjango.formats.wire.status import LocksStatus
 
 SILENCE_TIMEOUT_S = 1.0
 """An unconfirmed write lock expires after this time or the election timeout, whichever is longer.

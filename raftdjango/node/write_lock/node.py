@@ -20,17 +20,21 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
-from raftdjango.wire.application_pb2 import LockState
-from raftdjango.wire.lock_limits import LOCK_BYTES_MAX, LOCKING_TRANSACTIONS_MAX, ROW_LOCK_TIMEOUT_S
-from raftdjango.wire.peer_pb2 import LockMessage
-from raftdjango.write_lock.drain import Drain
-from raftdjango.write_lock.fairness import LockFairness
-from raftdjango.write_lock.leader import SILENCE_TIMEOUT_S, LockManager, LockManagerHost
+from raftdjango.formats.wire.application_pb2 import LockState
+from raftdjango.formats.wire.lock_limits import (
+    LOCK_BYTES_MAX,
+    LOCKING_TRANSACTIONS_MAX,
+    ROW_LOCK_TIMEOUT_S,
+)
+from raftdjango.formats.wire.peer_pb2 import LockMessage
+from raftdjango.node.write_lock.drain import Drain
+from raftdjango.node.write_lock.fairness import LockFairness
+from raftdjango.node.write_lock.leader import SILENCE_TIMEOUT_S, LockManager, LockManagerHost
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftdjango.wire.application_pb2 import KeepLock, LockRequest
+    from raftdjango.formats.wire.application_pb2 import KeepLock, LockRequest
 
 RESEND_INTERVAL_S = 0.25
 """Interval for resending messages to the leader, and for responding to a waiting client."""

@@ -16,8 +16,8 @@ from enum import Enum
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import WaitPolicy
-from raftdjango.entries.locked_rows import PackedRowId, written_rows
+from raftdjango.formats.entries import WaitPolicy
+from raftdjango.formats.entries.locked_rows import PackedRowId, written_rows
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -13,10 +13,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.formats.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 
 if TYPE_CHECKING:
-    from raftdjango.wire.peer_pb2 import LockMessage
+    from raftdjango.formats.wire.peer_pb2 import LockMessage
 
 
 @dataclass(slots=True)

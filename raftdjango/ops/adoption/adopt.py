@@ -15,19 +15,23 @@ from typing import TYPE_CHECKING
 from django.db import connections
 from django.utils.translation import gettext, ngettext
 
-from raftdjango.applier import copy_database, open_for_editing, remove_database
-from raftdjango.applier.restoring import match_page_size
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.backends.sqlite3.capture.project_triggers import make_replicable
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
-from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.durable import IncrementalFlusher
-from raftdjango.fileio.progress import split_copy_and_check_progress
-from raftdjango.fileio.space import describe_shortage
-from raftdjango.fileio.temporary import checking_space
-from raftdjango.messages.advice import command
+from raftdjango.formats.sql.integrity import describe_corruption, index_named_in, may_be_corruption
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import objects
+from raftdjango.formats.sql.virtual_tables import (
+    DETERMINISTIC_MODULES,
+    shadow_tables,
+    virtual_tables,
+)
+from raftdjango.formats.system_tables.schema import PREFIX, STATE, reserved_names_in_use
+from raftdjango.formats.system_tables.transient import existing_transient_tables
+from raftdjango.node.applier import copy_database, open_for_editing, remove_database
+from raftdjango.node.applier.restoring import match_page_size
 from raftdjango.node.database.uploads import describe_restore_shortage
 from raftdjango.ops.backups.database_mark import check_source_database, unmark
 from raftdjango.ops.backups.file_kinds import check_file_type, unpack
@@ -39,20 +43,20 @@ from raftdjango.ops.backups.plain_sqlite import (
     rewrite_triggers,
 )
 from raftdjango.ops.errors import OperationAborted, OutOfSpace
-from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import objects
-from raftdjango.sql.virtual_tables import DETERMINISTIC_MODULES, shadow_tables, virtual_tables
-from raftdjango.system_tables.schema import PREFIX, STATE, reserved_names_in_use
-from raftdjango.system_tables.transient import existing_transient_tables
+from raftdjango.utils.advice import command
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.durable import IncrementalFlusher
+from raftdjango.utils.files.progress import split_copy_and_check_progress
+from raftdjango.utils.files.space import describe_shortage
+from raftdjango.utils.files.temporary import checking_space
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
     from pathlib import Path
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
-    from raftdjango.fileio.progress import ProgressCallback
-    from raftdjango.sql.schema import SchemaObject
+    from raftdjango.formats.sql.schema import SchemaObject
+    from raftdjango.utils.files.progress import ProgressCallback
 
     SpaceCheck = Callable[[int, int], str | None]
     """A function that returns a message if there is not enough disk space for a file.

@@ -5,8 +5,8 @@ This implements `raftctl adopt` without a file argument. No raftnode is involved
 1. A cluster database is built from a copy in `DATA_DIR`, by applying the same entries as a restore.
 2. All other programs are locked out, and the original file is copied to `NAME.before`.
 3. A new directory is created for the group. Its log starts after the last entry applied in step 1.
-4. The contents of the file are replaced in a single SQLite transaction. See `applier/restoring.py`
-   for why the file itself is not replaced.
+4. The contents of the file are replaced in a single SQLite transaction. See
+   `node/applier/restoring.py` for why the file itself is not replaced.
 
 Until the last step, the file remains an ordinary database, so the backend rejects writes and the
 raftnode refuses to start. If the command is killed, it can simply be run again.
@@ -27,15 +27,13 @@ from django.db import connections
 from django.utils.translation import gettext
 
 from raftcore.storage.errors import StorageError
-from raftdjango.applier import Applier, EnvironmentFault, LogEntry, open_database
-from raftdjango.applier.restoring import match_page_size
-from raftdjango.client import proposal_ids
-from raftdjango.client.local_database import adoption_instructions, connect_read_only
+from raftdjango.backends.node_client import proposal_ids
+from raftdjango.backends.node_client.local_database import adoption_instructions, connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of, raw_settings
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.errors import StartupError
-from raftdjango.data_dir.lock import DataDirLock
-from raftdjango.entries import (
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.errors import StartupError
+from raftdjango.formats.data_dir.lock import DataDirLock
+from raftdjango.formats.entries import (
     FORMAT_VERSION,
     Command,
     FormCluster,
@@ -43,11 +41,8 @@ from raftdjango.entries import (
     Restore,
     encode_command,
 )
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.durable import replacing, sync_directory
-from raftdjango.fileio.modes import create_private
-from raftdjango.fileio.sqlite_wal import leave_wal_mode, limit_wal_size
-from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
+from raftdjango.node.applier import Applier, EnvironmentFault, LogEntry, open_database
+from raftdjango.node.applier.restoring import match_page_size
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.sole_member import check_logs
 from raftdjango.ops.adoption.adopt import prepare_file
@@ -56,14 +51,19 @@ from raftdjango.ops.backups.older_layouts import read_record
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.inert import make_inert
 from raftdjango.ops.repair.recover import start_new_cluster
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.durable import replacing, sync_directory
+from raftdjango.utils.files.modes import create_private
+from raftdjango.utils.files.sqlite_wal import leave_wal_mode, limit_wal_size
+from raftdjango.utils.files.unix import IS_UNIX, UNIX_REQUIRED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from io import BufferedReader
     from pathlib import Path
 
-    from raftdjango.entries import Body
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.formats.entries import Body
+    from raftdjango.utils.files.progress import ProgressCallback
 
 BUSY_TIMEOUT_S = 2.0
 

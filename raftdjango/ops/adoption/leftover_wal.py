@@ -19,12 +19,12 @@ from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 
-from raftdjango.applier.database import register_functions
-from raftdjango.fileio import durable
+from raftdjango.formats.sql.integrity import find_corruption
+from raftdjango.formats.system_tables.schema import project_tables_and_views, read_state
+from raftdjango.node.applier.database import register_functions
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.sql.integrity import find_corruption
-from raftdjango.system_tables.schema import project_tables_and_views, read_state
+from raftdjango.utils.files import durable
 
 
 def set_aside_leftover_wal(database: Path, cluster_id: bytes | None) -> Path | None:

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
+from raftdjango.backends.node_client import kept_connections
+from raftdjango.backends.node_client.stream import ConnectionLost
+from raftdjango.backends.node_client.wakeups import WakeupConnection
 from raftdjango.backends.sqlite3.reuse import idle_connections
-from raftdjango.client import kept_connections
-from raftdjango.client.stream import ConnectionLost
-from raftdjango.client.wakeups import WakeupConnection
 from raftdjango.conf import database_path, get_settings, group_of
 
 if TYPE_CHECKING:

@@ -14,10 +14,10 @@ from django.core import mail
 from django.core.mail.backends import smtp
 from django.db import connections
 
-from raftdjango.checks.email_settings import Route, find_routes
-from raftdjango.manual import help_command
+from raftdjango.integration.checks.email_settings import Route, find_routes
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.parallel import start_threads
+from raftdjango.utils.manual import help_command
 
 SOCKET_TIMEOUT_S = 20
 SEND_TIMEOUT_S = 60

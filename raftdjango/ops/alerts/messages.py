@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings
-from raftdjango.messages.advice import command
-from raftdjango.wire.status import Health
+from raftdjango.formats.wire.status import Health
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

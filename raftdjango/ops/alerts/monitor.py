@@ -6,8 +6,8 @@ import time
 from typing import TYPE_CHECKING, NoReturn
 
 from raftdjango.conf import get_settings, replicated_aliases
-from raftdjango.data_dir.email_markers import mark_alert_service
-from raftdjango.machine.wall_clock import wall_time
+from raftdjango.formats.data_dir.email_markers import mark_alert_service
+from raftdjango.formats.wire.status import Health
 from raftdjango.node.status.audit_trail.files import Event
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.alerts import idling
@@ -24,13 +24,13 @@ from raftdjango.ops.health.backup_age import expect_backups
 from raftdjango.ops.health.checks import merge_results
 from raftdjango.ops.health.overview import Overview, get_overview, run_concurrently
 from raftdjango.ops.health.site_view import build_site_view
-from raftdjango.wire.status import Health
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from raftdjango.formats.wire.status import Status
     from raftdjango.ops.alerts.topics import CheckTopic, Topic
-    from raftdjango.wire.status import Status
 
 NOBODY_TO_ALERT = (
     "There is nobody to alert, because the ADMINS setting is empty. Add the administrators' email "

@@ -17,7 +17,7 @@ from raftdjango.node.status.site_checks import (
 )
 from raftdjango.ops.alerts.idling import release_connections
 from raftdjango.ops.health.checks import Check, Cost, Scope, list_checks
-from raftdjango.ops.health.verdict import NOTE_KINDS
+from raftdjango.ops.health.site_health import NOTE_KINDS
 from raftdjango.ops.parallel import start_threads
 
 if TYPE_CHECKING:

@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, NamedTuple
 from uuid import uuid4
 
 from raftdjango.conf import get_settings
+from raftdjango.formats.wire.status import Health, MemberState
 from raftdjango.node.problems import ProblemKind, Severity
 from raftdjango.node.status.audit_trail.files import Event, new_event
 from raftdjango.ops.alerts.policy import OK, News, Observation, Policy, Report
 from raftdjango.ops.alerts.recorder import INTERVAL_MIN_S
 from raftdjango.ops.health.checks import Scope
-from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

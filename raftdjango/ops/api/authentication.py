@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, cast
 from rest_framework.authentication import BasicAuthentication, get_authorization_header
 from rest_framework.exceptions import AuthenticationFailed, Throttled
 
-from raftdjango.api.errors import DatabaseClosed, RequestRejected, unknown_group
 from raftdjango.node.errors import MustJoin
 from raftdjango.node.link.http.login_process import Login, Outcome
 from raftdjango.node.link.http.server import REQUEST_KEY
 from raftdjango.node.link.http.staff_logins import LoginsBusy
 from raftdjango.node.link.signing import SCHEME, InvalidSignature
 from raftdjango.node.problems import with_reason
+from raftdjango.ops.api.errors import DatabaseClosed, RequestRejected, unknown_group
 
 if TYPE_CHECKING:
     from django.http import HttpRequest

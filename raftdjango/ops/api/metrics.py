@@ -12,16 +12,14 @@ from itertools import accumulate
 from operator import attrgetter
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
+from raftdjango.formats.wire.status import Health, MemberState
 from raftdjango.node.problems import Problem
 from raftdjango.node.status.site_checks import checked_machines, reported_problems
-from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    from raftdjango.ops.health.queues import Queue
-    from raftdjango.ops.health.site_view import SiteView
-    from raftdjango.wire.status import (
+    from raftdjango.formats.wire.status import (
         CountsStatus,
         HealthStatus,
         Histogram,
@@ -29,6 +27,8 @@ if TYPE_CHECKING:
         MemberStatus,
         Status,
     )
+    from raftdjango.ops.health.queues import Queue
+    from raftdjango.ops.health.site_view import SiteView
 
 T = TypeVar("T")
 Sample = tuple[str, dict[str, str], float | None]

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 from rest_framework.exceptions import NotAuthenticated
 from rest_framework.permissions import BasePermission
 
-from raftdjango.api.authentication import Monitor, PeerUser
 from raftdjango.node.link.http.server import REQUEST_KEY
+from raftdjango.ops.api.authentication import Monitor, PeerUser
 
 if TYPE_CHECKING:
     from rest_framework.request import Request

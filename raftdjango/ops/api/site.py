@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 from raftdjango.node.status.site_checks import reported_problems
 from raftdjango.ops.health.overview import Overview
+from raftdjango.ops.health.site_health import add_problems
 from raftdjango.ops.health.site_view import build_site_view
-from raftdjango.ops.health.verdict import add_problems
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from raftdjango.formats.wire.status import Status
     from raftdjango.ops.health.site_view import SiteView
-    from raftdjango.wire.status import Status
 
 
 def recorded_site(groups: Mapping[str, Status]) -> SiteView | None:

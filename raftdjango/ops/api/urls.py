@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from django.urls import path
 
-from raftdjango.api import views
 from raftdjango.node.link.calls import CALLS
+from raftdjango.ops.api import views
 
 urlpatterns = [
     path("raft/v1/health/live", views.LiveView.as_view(), name="live"),

@@ -15,8 +15,16 @@ from rest_framework.response import Response
 from rest_framework.views import APIView
 
 from raftcore.errors import Malformed
-from raftdjango.api import metrics
-from raftdjango.api.authentication import (
+from raftdjango.consistency import local
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.wire.peer_pb2 import Batch
+from raftdjango.formats.wire.status import established_groups
+from raftdjango.node.link.client import CONTENT_TYPE, NO_STREAM, PROCESS_HEADER, PROTOCOL
+from raftdjango.node.link.http.server import REQUEST_KEY, UpgradeResponse
+from raftdjango.node.link.roster import PeerRejected
+from raftdjango.node.link.signing import RESPONSE_HEADER, SCHEME, StaleBoot
+from raftdjango.ops.api import metrics
+from raftdjango.ops.api.authentication import (
     StaffAuthentication,
     StaffOrPeerAuthentication,
     find_group,
@@ -24,21 +32,13 @@ from raftdjango.api.authentication import (
     node_of,
     verify,
 )
-from raftdjango.api.errors import RequestRejected, error_body, error_response
-from raftdjango.api.negotiation import SingleFormatNegotiation
-from raftdjango.api.permissions import IsStaffOrPeer
-from raftdjango.api.renderers import BatchRenderer, PlainJSONRenderer, TextRenderer
-from raftdjango.api.site import recorded_site
-from raftdjango.consistency import local
-from raftdjango.entries import member_name
-from raftdjango.node.link.client import CONTENT_TYPE, NO_STREAM, PROCESS_HEADER, PROTOCOL
-from raftdjango.node.link.http.server import REQUEST_KEY, UpgradeResponse
-from raftdjango.node.link.roster import PeerRejected
-from raftdjango.node.link.signing import RESPONSE_HEADER, SCHEME, StaleBoot
+from raftdjango.ops.api.errors import RequestRejected, error_body, error_response
+from raftdjango.ops.api.negotiation import SingleFormatNegotiation
+from raftdjango.ops.api.permissions import IsStaffOrPeer
+from raftdjango.ops.api.renderers import BatchRenderer, PlainJSONRenderer, TextRenderer
+from raftdjango.ops.api.site import recorded_site
 from raftdjango.ops.health.queues import queues_by_group
-from raftdjango.ops.health.verdict import to_json
-from raftdjango.wire.peer_pb2 import Batch
-from raftdjango.wire.status import established_groups
+from raftdjango.ops.health.site_health import to_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -49,12 +49,12 @@ if TYPE_CHECKING:
     from rest_framework.renderers import BaseRenderer
     from rest_framework.request import Request
 
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.group import Group
     from raftdjango.node.link.http.server import HttpServer
     from raftdjango.node.link.signing import Envelope
     from raftdjango.node.link.transport import Transport
     from raftdjango.node.replica.source import Source
-    from raftdjango.wire.status import Status
 
 
 class EndpointView(APIView):

@@ -15,14 +15,14 @@ import requests
 from django.conf import settings
 from django.db import Error
 
-from raftdjango.fileio.locations import get_storage, is_alias
 from raftdjango.locks import lock_database_alias
-from raftdjango.machine.wall_clock import wall_time
-from raftdjango.manual import help_command
 from raftdjango.models import JobRun
 from raftdjango.ops.alerts.mail import send_to_admins
 from raftdjango.ops.cron.jobs import Job, JobNotRun
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files.locations import get_storage, is_alias
+from raftdjango.utils.manual import help_command
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -16,11 +16,7 @@ from uuid import uuid4
 from django.db import DatabaseError
 
 from raftdjango.conf import backed_up_aliases, database_path, get_settings, replicated_aliases
-from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
-from raftdjango.fileio.progress import no_progress
 from raftdjango.locks import lock_database_alias
-from raftdjango.machine.wall_clock import wall_time
-from raftdjango.messages.advice import command
 from raftdjango.ops import site_locations
 from raftdjango.ops.archive_claim import check_may_back_up
 from raftdjango.ops.autobackup import bucket_protection, retention, scheduler
@@ -36,6 +32,15 @@ from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.health.container import check_volume_is_current
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.restore.pending import begin_restore
+from raftdjango.utils.advice import command
+from raftdjango.utils.files.locations import (
+    DirectoryLocation,
+    LocationError,
+    is_alias,
+    open_location,
+)
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Callable

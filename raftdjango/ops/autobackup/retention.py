@@ -24,12 +24,12 @@ import sqlite3
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import backed_up_aliases
+from raftdjango.formats.sql.integrity import may_be_corruption
 from raftdjango.ops import site_locations
 from raftdjango.ops.backups import manifest, older_layouts
 from raftdjango.ops.backups.catalog import newest_files_in
 from raftdjango.ops.backups.manifest import short_id, was_created_after
 from raftdjango.ops.timelines.missing_bases import find_incomplete_clusters
-from raftdjango.sql.integrity import may_be_corruption
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

@@ -13,11 +13,11 @@ import time
 from typing import TYPE_CHECKING, NoReturn
 
 from raftdjango.conf import backed_up_aliases, main_alias
-from raftdjango.machine.wall_clock import wall_time
-from raftdjango.messages.advice import command
 from raftdjango.ops.backups.manifest import find_unfinished, time_of
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import read_audit_trail
+from raftdjango.utils.advice import command
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -15,13 +15,13 @@ from django.db import Error
 
 from raftdjango.conf import backed_up_aliases
 from raftdjango.locks import lock_database_alias
-from raftdjango.machine.wall_clock import wall_time
 from raftdjango.models import JobRun
 from raftdjango.node.status.audit_trail.rehearsals import last_rehearsal, rehearsal_results
 from raftdjango.ops.cron.jobs import Job, JobNotRun
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import read_audit_trail
 from raftdjango.ops.restore import rehearsal
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet

@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING
 from django.db import Error, connections
 from django.utils.translation import gettext
 
-from raftdjango.applier import copy_database, open_for_editing, open_snapshot, remove_database
-from raftdjango.client.local_database import local_state
+from raftdjango.backends.node_client.local_database import local_state
 from raftdjango.conf import (
     backed_up_aliases,
     database_path,
@@ -20,27 +19,28 @@ from raftdjango.conf import (
     replicated_aliases,
 )
 from raftdjango.consistency import linearizable
-from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.durable import replacing
-from raftdjango.fileio.modes import copy_permissions
-from raftdjango.fileio.progress import no_progress, split_copy_and_check_progress
-from raftdjango.fileio.temporary import check_space, checking_space
-from raftdjango.messages.advice import HERE, command
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.formats.sql.integrity import describe_corruption, may_be_corruption
+from raftdjango.formats.system_tables.schema import read_state
+from raftdjango.node.applier import copy_database, open_for_editing, open_snapshot, remove_database
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.order import in_backup_order
 from raftdjango.ops.backups.plain_sqlite import CorruptCopy, check_and_make_ordinary, make_ordinary
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE
-from raftdjango.sql.integrity import describe_corruption, may_be_corruption
-from raftdjango.system_tables.schema import read_state
+from raftdjango.utils.advice import HERE, command
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.durable import replacing
+from raftdjango.utils.files.modes import copy_permissions
+from raftdjango.utils.files.progress import no_progress, split_copy_and_check_progress
+from raftdjango.utils.files.temporary import check_space, checking_space
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.fileio.progress import ProgressCallback
-    from raftdjango.wire.status import Status
+    from raftdjango.formats.wire.status import Status
+    from raftdjango.utils.files.progress import ProgressCallback
 
 FREE_SPACE_MARGIN_BYTES = 16 * 1024 * 1024
 """The free space that a backup needs in addition to the size of the database."""

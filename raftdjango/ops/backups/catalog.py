@@ -17,9 +17,6 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import backed_up_aliases, get_settings
-from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
-from raftdjango.fileio.progress import no_progress
-from raftdjango.messages.wording import format_duration
 from raftdjango.ops.backups import older_layouts
 from raftdjango.ops.backups.manifest import (
     DAILY,
@@ -40,6 +37,14 @@ from raftdjango.ops.backups.storage import downloaded, find_storage
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import format_time, local_time
+from raftdjango.utils.files.locations import (
+    DirectoryLocation,
+    LocationError,
+    is_alias,
+    open_location,
+)
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.wording import format_duration
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -6,10 +6,10 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.applier import open_database
-from raftdjango.applier.digests import project_tables
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import read_table
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import read_table
+from raftdjango.node.applier import open_database
+from raftdjango.node.applier.digests import project_tables
 
 if TYPE_CHECKING:
     from pathlib import Path

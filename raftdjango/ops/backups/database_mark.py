@@ -17,13 +17,13 @@ from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, router
 from django.utils.translation import gettext
 
-from raftdjango.checks.storages import storage_databases
-from raftdjango.client.local_database import connect_read_only
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.conf import database_path, group_of, replicated_aliases
+from raftdjango.formats.system_tables.schema import project_tables_and_views
+from raftdjango.formats.system_tables.site_tables import RETIRED_TABLE
+from raftdjango.formats.system_tables.transient import TRANSIENT_TABLES
+from raftdjango.integration.checks.storages import storage_databases
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.system_tables.schema import project_tables_and_views
-from raftdjango.system_tables.site_tables import RETIRED_TABLE
-from raftdjango.system_tables.transient import TRANSIENT_TABLES
 
 if TYPE_CHECKING:
     import sqlite3

@@ -12,14 +12,14 @@ from typing import IO, TYPE_CHECKING, Any
 
 from django.utils.translation import gettext, gettext_lazy
 
-from raftdjango.fileio.transfer import CHUNK_BYTES
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files.transfer import CHUNK_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 SQLITE_HEADER = b"SQLite format 3\0"
 SAMPLE_BYTES = 4096

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 from django.conf import settings
 from django.utils.translation import gettext
 
-from raftdjango.fileio.scratch import is_scratch
-from raftdjango.fileio.space import is_full
-from raftdjango.fileio.temporary import DiskFull, is_usable
 from raftdjango.ops.errors import OutOfSpace
+from raftdjango.utils.files.scratch import is_scratch
+from raftdjango.utils.files.space import is_full
+from raftdjango.utils.files.temporary import DiskFull, is_usable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -22,27 +22,27 @@ from datetime import UTC, datetime, tzinfo
 from io import BytesIO
 from typing import TYPE_CHECKING, Literal
 
-from raftdjango.archive import ArchiveError
-from raftdjango.archive.reader import main_group
-from raftdjango.client.local_database import connect_read_only, local_state
+from raftdjango.backends.node_client.local_database import connect_read_only, local_state
 from raftdjango.conf import database_path, group_of, replicated_aliases
 from raftdjango.exceptions import ReplicationError
-from raftdjango.fileio import durable, unsynced
-from raftdjango.fileio.locations import DirectoryLocation, FileMissing, LocationError
-from raftdjango.fileio.progress import no_progress
-from raftdjango.fileio.transfer import digest_of
+from raftdjango.formats.archive import ArchiveError
+from raftdjango.formats.archive.reader import main_group
+from raftdjango.formats.system_tables.schema import project_tables_and_views
+from raftdjango.formats.system_tables.transient import existing_transient_tables
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.storage import upload
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.system_tables.schema import project_tables_and_views
-from raftdjango.system_tables.transient import existing_transient_tables
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.files.locations import DirectoryLocation, FileMissing, LocationError
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.files.transfer import digest_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
     from pathlib import Path
 
-    from raftdjango.fileio.locations import StorageLocation
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.locations import StorageLocation
+    from raftdjango.utils.files.progress import ProgressCallback
 
     BackupLocation = DirectoryLocation | StorageLocation
     Write = Callable[[str, Path], int]

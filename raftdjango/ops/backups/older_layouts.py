@@ -29,8 +29,6 @@ from typing import IO, TYPE_CHECKING
 from django.conf import settings
 
 from raftdjango.conf import backed_up_aliases, group_of
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.locations import DirectoryLocation, FileMissing, LocationError
 from raftdjango.ops.backups.file_kinds import SQLITE_HEADER, open_content
 from raftdjango.ops.backups.manifest import (
     SUFFIX,
@@ -46,6 +44,8 @@ from raftdjango.ops.backups.manifest import (
 from raftdjango.ops.backups.order import prerequisites
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.locations import DirectoryLocation, FileMissing, LocationError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Hashable, Iterable, Iterator

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.archive.reader import main_group
 from raftdjango.conf import backed_up_aliases, group_of, is_shard, storage_databases
+from raftdjango.formats.archive.reader import main_group
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import database_path, replicated_aliases
-from raftdjango.fileio.scratch import locked_directory, remove_leftovers
-from raftdjango.fileio.temporary import temporary_directory
 from raftdjango.ops.backups.full_disk import reporting_full_disk
+from raftdjango.utils.files.scratch import locked_directory, remove_leftovers
+from raftdjango.utils.files.temporary import temporary_directory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,22 +9,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import open_for_editing
 from raftdjango.backends.sqlite3.capture.project_triggers import restore_original_trigger
+from raftdjango.formats.sql.computed_indexes import reindex
+from raftdjango.formats.sql.estimates import ProgressEstimator
+from raftdjango.formats.sql.integrity import find_corruption
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import has_table, objects
+from raftdjango.formats.system_tables.schema import KEY, STATE, TABLES, has_system_tables
+from raftdjango.node.applier import open_for_editing
 from raftdjango.ops.backups.database_mark import mark
-from raftdjango.sql.computed_indexes import reindex
-from raftdjango.sql.estimates import ProgressEstimator
-from raftdjango.sql.integrity import find_corruption
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import has_table, objects
-from raftdjango.system_tables.schema import KEY, STATE, TABLES, has_system_tables
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Callable
     from pathlib import Path
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 
 class CorruptCopy(Exception):

@@ -11,24 +11,24 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.applier import Applier, ApplyGate, EnvironmentFault, LogEntry, open_database
-from raftdjango.archive import ArchiveError
-from raftdjango.entries import decode_apply_result
-from raftdjango.fileio.progress import no_progress
-from raftdjango.fileio.temporary import check_space, checking_space
+from raftdjango.formats.archive import ArchiveError
+from raftdjango.formats.entries import decode_apply_result
+from raftdjango.node.applier import Applier, ApplyGate, EnvironmentFault, LogEntry, open_database
 from raftdjango.ops.backups.backup import writing_backup
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.plain_sqlite import CorruptCopy
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.times import format_time
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.files.temporary import check_space, checking_space
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
-    from raftdjango.archive import Timeline
-    from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.formats.archive import Timeline
+    from raftdjango.formats.entries.feed import FeedEntry
+    from raftdjango.utils.files.progress import ProgressCallback
 
 BATCH_ENTRIES = 2000
 """Maximum number of entries in a batch."""

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.shard_limits import auto_increment_range
 from raftdjango.conf import database_path
-from raftdjango.messages.advice import command
+from raftdjango.formats.sql.schema import has_table
+from raftdjango.node.applier import open_database
 from raftdjango.ops.backups.comparison import table_changes
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE, all_shards
-from raftdjango.sql.schema import has_table
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -11,13 +11,13 @@ from django.utils.translation import gettext
 
 from raftdjango.backends.sqlite3.replication import catch_up
 from raftdjango.conf import database_path, get_settings, group_of
-from raftdjango.data_dir.boot_marker import must_reapply_log
-from raftdjango.entries import member_name
 from raftdjango.exceptions import ReplicationError
-from raftdjango.messages.advice import command
+from raftdjango.formats.data_dir.boot_marker import must_reapply_log
+from raftdjango.formats.entries import member_name
 from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.ops.backups.backup import check_not_diverged
 from raftdjango.ops.local_node import node_client
+from raftdjango.utils.advice import command
 
 
 def catch_up_for_backup(alias: str, *, timeout_s: float) -> str | None:

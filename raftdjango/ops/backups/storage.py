@@ -21,23 +21,23 @@ from django.conf import settings
 from django.core.files.storage import FileSystemStorage
 from django.utils.translation import gettext
 
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.locations import CHUNK_BYTES, LocationError, get_storage, open_storage
-from raftdjango.fileio.privacy import PUBLIC_STORAGES, exposure_reason, privacy_advice
-from raftdjango.fileio.progress import no_progress
-from raftdjango.fileio.space import FULL_ERRNOS, is_full
-from raftdjango.fileio.temporary import check_space, checking_space
-from raftdjango.fileio.transfer import digest_of
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.errors import OperationAborted, OutOfSpace
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.locations import CHUNK_BYTES, LocationError, get_storage, open_storage
+from raftdjango.utils.files.privacy import PUBLIC_STORAGES, exposure_reason, privacy_advice
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.files.space import FULL_ERRNOS, is_full
+from raftdjango.utils.files.temporary import check_space, checking_space
+from raftdjango.utils.files.transfer import digest_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
     from pathlib import Path
 
-    from raftdjango.fileio.locations import StorageLocation
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.locations import StorageLocation
+    from raftdjango.utils.files.progress import ProgressCallback
 
 SEAL_FIELD = slice(24, 28)
 """The header bytes that hold the seal. SQLite uses these bytes for the file change counter.

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.core.exceptions import SuspiciousFileOperation
 
-from raftdjango.fileio import durable, unsynced
-from raftdjango.fileio.space import FULL_ERRNOS
+from raftdjango.formats.sql.schema import has_table
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.sql.schema import has_table
 from raftdjango.storage.bucket import normalize_name
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.files.space import FULL_ERRNOS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -11,9 +11,6 @@ from typing import TYPE_CHECKING
 
 from django import db
 
-from raftdjango.fileio import durable, unsynced
-from raftdjango.fileio.scratch import locked_directory, remove_leftovers
-from raftdjango.fileio.temporary import configured_directory, is_usable, temporary_directory
 from raftdjango.ops.conversion.differences import describe_differences
 from raftdjango.ops.conversion.migrating import build_schema
 from raftdjango.ops.conversion.report import Report, count_of, describe_error
@@ -22,6 +19,9 @@ from raftdjango.ops.conversion.source import open_snapshot
 from raftdjango.ops.conversion.tables import choose_tables, project_errors
 from raftdjango.ops.conversion.target import create_target
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.files.scratch import locked_directory, remove_leftovers
+from raftdjango.utils.files.temporary import configured_directory, is_usable, temporary_directory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

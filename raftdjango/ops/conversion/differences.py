@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import names, objects_of
 from raftdjango.ops.conversion.columns import stored_fields, value_field
 from raftdjango.ops.conversion.report import abbreviate
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import names, objects_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

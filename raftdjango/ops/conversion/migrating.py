@@ -29,9 +29,9 @@ from django.core.management import call_command
 from django.core.management.commands import migrate
 from django.db import connections
 
-from raftdjango.fileio import unsynced
 from raftdjango.ops.conversion.report import describe_error
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
     from django.db.migrations import Migration

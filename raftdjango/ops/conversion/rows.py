@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError
 
+from raftdjango.formats.sql.quoting import quote
 from raftdjango.ops.conversion.columns import Column, stored_fields
 from raftdjango.ops.conversion.report import count_of, describe_error
-from raftdjango.sql.quoting import quote
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

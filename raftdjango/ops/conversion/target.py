@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 from django.db.utils import ConnectionHandler
 
-from raftdjango.fileio import unsynced
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import names, objects
+from raftdjango.formats.sql.virtual_tables import virtual_tables
 from raftdjango.ops.conversion.migrating import SQLITE_ENGINE
 from raftdjango.ops.conversion.report import count_of
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import names, objects
-from raftdjango.sql.virtual_tables import virtual_tables
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
     import sqlite3

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import DEFAULT_DB_ALIAS, Error
 
-from raftdjango.checks.lenient_settings import has_several_machines
 from raftdjango.conf import replicated_aliases
+from raftdjango.integration.checks.lenient_settings import has_several_machines
 from raftdjango.ops.cron.jobs import Job, JobNotRun
 
 if TYPE_CHECKING:

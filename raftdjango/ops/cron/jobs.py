@@ -29,9 +29,9 @@ from typing import TYPE_CHECKING, TypeVar
 from django.db import Error, connections
 from django.db.models import Q
 
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.backends.sqlite3 import fences
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import (
     ClusterUnavailable,
@@ -42,9 +42,9 @@ from raftdjango.exceptions import (
     is_caused_by_outage,
 )
 from raftdjango.locks import LEASE_S, HeldLock, lock, lock_database_alias
-from raftdjango.messages.advice import command
 from raftdjango.models import JobRun
 from raftdjango.transaction import atomic_retry
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from collections.abc import Callable

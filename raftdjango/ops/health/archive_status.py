@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.archive.time_index import CLOCK_SKEW_MAX_MS
-from raftdjango.archive.timeline import local_time
+from raftdjango.formats.archive.time_index import CLOCK_SKEW_MAX_MS
+from raftdjango.formats.archive.timeline import local_time
 
 if TYPE_CHECKING:
-    from raftdjango.wire.status import ArchiveStatus
+    from raftdjango.formats.wire.status import ArchiveStatus
 
 
 def describe_archive(archive: ArchiveStatus) -> str:

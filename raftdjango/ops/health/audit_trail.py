@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.machine.polling import polling
+from raftdjango.formats.data_dir.replica_marker import is_replica
 from raftdjango.node.status.audit_trail.files import new_event, read_all_events, submit_event
 from raftdjango.node.status.audit_trail.rehearsals import last_completed_rehearsal
+from raftdjango.utils.polling import polling
 
 if TYPE_CHECKING:
     from raftdjango.node.status.audit_trail.files import Event

@@ -6,11 +6,11 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings, group_of, is_cache_only
-from raftdjango.machine.wall_clock import wall_time
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.audit_trail.files import new_event
 from raftdjango.ops.health.audit_trail import read_audit_trail, submit
 from raftdjango.ops.health.site_view import describe_scope
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from raftdjango.ops.health.overview import Overview

@@ -29,7 +29,7 @@ from raftdjango.ops.health import (
     services,
     unsent_changes,
 )
-from raftdjango.ops.health.verdict import add_problems
+from raftdjango.ops.health.site_health import add_problems
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

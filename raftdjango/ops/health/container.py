@@ -10,15 +10,15 @@ from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.archive.timeline import local_time
 from raftdjango.conf import get_settings
-from raftdjango.fileio import unsynced
-from raftdjango.machine.wall_clock import wall_time
+from raftdjango.formats.archive.timeline import local_time
+from raftdjango.formats.wire.status import MemberState
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.summary import SILENT_STATES
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings.deploy import deploy_settings
-from raftdjango.wire.status import MemberState
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from raftdjango.ops.health.services import Findings

@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings
-from raftdjango.fileio import unsynced
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.health.container import run_directory
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
     from raftdjango.ops.health.services import Findings

@@ -20,14 +20,14 @@ from django.utils import timezone
 
 from raftdjango.conf import model_aliases
 from raftdjango.locks import lock_database_alias
-from raftdjango.machine.wall_clock import wall_time
-from raftdjango.messages.advice import instruction
 from raftdjango.models import JobRun, LockPlace
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.cron.jobs import is_locked, lock_name
 from raftdjango.ops.cron.schedule import Schedule
 from raftdjango.ops.health import container, services
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy as _
 
-from raftdjango.manual import see_help
+from raftdjango.utils.manual import see_help
 
 if TYPE_CHECKING:
     from django.utils.functional import _StrPromise

@@ -19,17 +19,17 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 from django.db import DatabaseError, connections
 from django.utils import timezone, translation
 
-from raftdjango.client.starter import starter_for
+from raftdjango.backends.node_client.starter import starter_for
 from raftdjango.conf import get_settings, group_of, replicated_aliases
 from raftdjango.consistency import local
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.errors import StartupError
-from raftdjango.data_dir.identity import Identity
-from raftdjango.data_dir.lock import exited_after_removal
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.entries import member_name
-from raftdjango.fileio.socket_paths import socket_address
-from raftdjango.fileio.unix import IS_UNIX, may_be_alive
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.errors import StartupError
+from raftdjango.formats.data_dir.identity import Identity
+from raftdjango.formats.data_dir.lock import exited_after_removal
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.wire.peer_pb2 import ClusterInfo
+from raftdjango.formats.wire.status import Health, MemberState, unreported_row
 from raftdjango.node.link.calls import CompareClusters, GetStatus
 from raftdjango.node.link.client import PROBE_TIMEOUT_S, CallFailed
 from raftdjango.node.link.remote import Caller
@@ -39,14 +39,14 @@ from raftdjango.node.status.summary import down_health
 from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.parallel import map_in_threads, start_threads
-from raftdjango.wire.peer_pb2 import ClusterInfo
-from raftdjango.wire.status import Health, MemberState, unreported_row
+from raftdjango.utils.files.socket_paths import socket_address
+from raftdjango.utils.files.unix import IS_UNIX, may_be_alive
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from raftdjango.formats.wire.status import MemberStatus, Status
     from raftdjango.node.link.calls import Call, Result
-    from raftdjango.wire.status import MemberStatus, Status
 
 T = TypeVar("T")
 

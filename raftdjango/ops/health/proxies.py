@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
 from raftdjango.conf import get_settings
-from raftdjango.machine.wall_clock import wall_time
-from raftdjango.messages.advice import instruction
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.services import Findings, is_locked_by_deploy
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

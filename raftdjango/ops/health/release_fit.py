@@ -7,24 +7,24 @@ from contextlib import closing
 from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.client import kept_connections
-from raftdjango.client.local_database import connect_read_only
-from raftdjango.client.retirement import installed_release, skipped_id
+from raftdjango.backends.node_client import kept_connections
+from raftdjango.backends.node_client.local_database import connect_read_only
+from raftdjango.backends.node_client.retirement import installed_release, skipped_id
 from raftdjango.conf import backed_up_aliases, get_settings
-from raftdjango.messages.advice import CONTAINER, SERVER, Reader, reader
-from raftdjango.migration_analysis.databases import migrated_aliases
-from raftdjango.migration_analysis.history import MigrationHistory, load_files
-from raftdjango.migration_analysis.reports import format_keys
+from raftdjango.formats.sql.schema import has_table
+from raftdjango.formats.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
+from raftdjango.integration.migration_analysis.databases import migrated_aliases
+from raftdjango.integration.migration_analysis.history import MigrationHistory, load_files
+from raftdjango.integration.migration_analysis.reports import format_keys
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.settings.deploy import deploy_settings
-from raftdjango.sql.schema import has_table
-from raftdjango.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
+from raftdjango.utils.advice import CONTAINER, SERVER, Reader, reader
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-    from raftdjango.migration_analysis.reports import Key
+    from raftdjango.integration.migration_analysis.reports import Key
 
 
 class DeployRecords(NamedTuple):

@@ -9,7 +9,7 @@ from django.utils.translation import gettext, ngettext
 from raftdjango.node.problems import describe_not_ready, sentence
 
 if TYPE_CHECKING:
-    from raftdjango.wire.status import ReplicasStatus, Status
+    from raftdjango.formats.wire.status import ReplicasStatus, Status
 
 CLUSTER_KEYS = (
     "health",

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import group_of, is_cache_only
-from raftdjango.fileio.space import bytes_to_keep_free
 from raftdjango.locks import lock_database_alias
 from raftdjango.models import LockPlace
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.cron.jobs import is_locked, lock_name
 from raftdjango.ops.health.services import can_write
 from raftdjango.ops.health.status import describe_overload
+from raftdjango.utils.files.space import bytes_to_keep_free
 
 if TYPE_CHECKING:
     from raftdjango.ops.health.services import Findings

@@ -18,12 +18,10 @@ from django.db import Error
 from django.template.defaultfilters import pluralize
 
 from raftdjango.conf import SERVICE_VARIABLE, get_settings, is_shard, model_aliases
+from raftdjango.formats.wire.status import Health
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.remote.site import UNIT_DIRECTORY, ownership_line
 from raftdjango.locks import LEASE_S, RENEWALS_PER_LEASE, lock_database_alias
-from raftdjango.machine.wall_clock import wall_time
-from raftdjango.messages.advice import instruction
-from raftdjango.messages.wording import format_duration
 from raftdjango.models import JobRun
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status import site_checks
@@ -34,7 +32,9 @@ from raftdjango.ops.health.queues import count_dead_letters, count_queues
 from raftdjango.ops.health.release_fit import find_release_problems
 from raftdjango.ops.health.untaken_tasks import find_untaken_tasks
 from raftdjango.settings.deploy import deploy_settings
-from raftdjango.wire.status import Health
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.wall_clock import wall_time
+from raftdjango.utils.wording import format_duration
 
 if TYPE_CHECKING:
     from raftdjango.ops.health.queues import Queue

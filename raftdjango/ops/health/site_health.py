@@ -8,10 +8,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.formats.wire.status import Health
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.site_checks import checked_machines
 from raftdjango.ops.health.site_view import SiteView
-from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -18,16 +18,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
+from raftdjango.formats.wire.status import Health, health_label
 from raftdjango.node.problems import Problem, ProblemKind, Severity
 from raftdjango.node.status.summary import SILENT_STATES, join_names
 from raftdjango.ops.health.status import collect_notes
-from raftdjango.wire.status import Health, health_label
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Iterator, Sequence
 
+    from raftdjango.formats.wire.status import HealthStatus, MemberStatus, Status
     from raftdjango.ops.health.overview import Overview
-    from raftdjango.wire.status import HealthStatus, MemberStatus, Status
 
     SortKey = tuple[bool, int, tuple[int, int]]
 

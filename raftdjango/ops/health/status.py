@@ -8,24 +8,24 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext, ngettext
 
-from raftdjango.client.interface import failure_reason
-from raftdjango.client.socket import NotRunning
-from raftdjango.client.starter import starter_for
+from raftdjango.backends.node_client.interface import failure_reason
+from raftdjango.backends.node_client.socket import NotRunning
+from raftdjango.backends.node_client.starter import starter_for
 from raftdjango.conf import get_settings
-from raftdjango.data_dir.lock import last_exit_reason
 from raftdjango.exceptions import ReplicationError
-from raftdjango.machine.polling import polling
-from raftdjango.messages.advice import HERE, command, instruction
-from raftdjango.messages.wording import format_duration
+from raftdjango.formats.data_dir.lock import last_exit_reason
 from raftdjango.node.members.versions import mixed_releases_warning
 from raftdjango.node.problems import Problem, ProblemKind, with_reason
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.replicas import replica_problem, with_cluster_status
 from raftdjango.ops.local_node import node_client
+from raftdjango.utils.advice import HERE, command, instruction
+from raftdjango.utils.polling import polling
+from raftdjango.utils.wording import format_duration
 
 if TYPE_CHECKING:
-    from raftdjango.client.interface import NodeClient
-    from raftdjango.wire.status import LoadStatus, Status
+    from raftdjango.backends.node_client.interface import NodeClient
+    from raftdjango.formats.wire.status import LoadStatus, Status
 
 MEMBER_TIMEOUT_S = 2.0
 """Maximum time that a replica waits for a member's status."""

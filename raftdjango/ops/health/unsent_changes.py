@@ -15,19 +15,19 @@ from django.db import connections
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import get_settings
 from raftdjango.events.sources import local_database
-from raftdjango.messages.wording import format_duration
+from raftdjango.formats.sql.schema import fetch_all, find_table_or_view
+from raftdjango.formats.system_tables.events import LEASE_MS, WATCHERS, read_subscriptions
+from raftdjango.formats.system_tables.schema import EVENT
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.health import services
-from raftdjango.sql.schema import fetch_all, find_table_or_view
-from raftdjango.system_tables.events import LEASE_MS, WATCHERS, read_subscriptions
-from raftdjango.system_tables.schema import EVENT
+from raftdjango.utils.wording import format_duration
 
 if TYPE_CHECKING:
     import sqlite3
 
+    from raftdjango.formats.system_tables.events import Subscription
     from raftdjango.ops.health.services import Findings
     from raftdjango.ops.health.site_view import SiteView
-    from raftdjango.system_tables.events import Subscription
 
 OVERDUE_MS = 300_000
 

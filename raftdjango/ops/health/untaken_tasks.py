@@ -14,8 +14,8 @@ from typing import NamedTuple
 from django.apps import apps
 from django.utils import timezone
 
-from raftdjango.machine.polling import polling
 from raftdjango.ops.health.queues import Queue, count_queues, queued_tasks
+from raftdjango.utils.polling import polling
 
 OVERDUE_S = 300
 RENEWAL_TIMEOUT_S = 5.0

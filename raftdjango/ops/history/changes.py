@@ -15,7 +15,7 @@ from raftdjango.ops.errors import UsageError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from raftdjango.entries.origins import Origin
+    from raftdjango.formats.entries.origins import Origin
 
 _RANGE_PATTERN = re.compile(r"(?:(.+):)?([1-9][0-9]{0,17})(?:-([1-9][0-9]{0,17}))?")
 PARTIAL_PREFIX = "part of "

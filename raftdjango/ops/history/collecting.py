@@ -6,13 +6,14 @@ import sqlite3
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.archive.time_index import CLOCK_SKEW_MAX_MS
-from raftdjango.archive.writing import is_restore
-from raftdjango.client.ids import MACHINE_HASH_SLICE, ORIGIN_SLICE, machine_hash
-from raftdjango.client.local_database import connect_read_only
+from raftdjango.backends.node_client.ids import MACHINE_HASH_SLICE, ORIGIN_SLICE, machine_hash
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, main_alias
-from raftdjango.entries import member_name
-from raftdjango.entries.origins import read_origin
+from raftdjango.formats.archive.time_index import CLOCK_SKEW_MAX_MS
+from raftdjango.formats.archive.writing import is_restore
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.entries.origins import read_origin
+from raftdjango.formats.system_tables.schema import MEMBER
 from raftdjango.ops.history.changes import (
     PARTIAL_PREFIX,
     UNFINISHED_SUFFIX,
@@ -25,13 +26,12 @@ from raftdjango.ops.history.commits import is_commit, proposal_id_of
 from raftdjango.ops.history.counting import Tally
 from raftdjango.ops.history.writes import Outline
 from raftdjango.storage.tables import FILE_TABLE, display_name
-from raftdjango.system_tables.schema import MEMBER
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from raftdjango.entries.feed import FeedEntry
-    from raftdjango.entries.origins import Origin
+    from raftdjango.formats.entries.feed import FeedEntry
+    from raftdjango.formats.entries.origins import Origin
     from raftdjango.ops.history.commits import Gap
 
 _COUNTS_BY_VERB = {

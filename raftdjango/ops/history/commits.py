@@ -9,20 +9,20 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.archive import ArchiveError, PointInTimeUnreachable
-from raftdjango.archive.files import BASE
-from raftdjango.archive.writing import is_restore
-from raftdjango.entries import ApplyResult, ApplyResultKind, encode_apply_result
-from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries.locked_rows import body_field
-from raftdjango.fileio.locations import DirectoryLocation
+from raftdjango.formats.archive import ArchiveError, PointInTimeUnreachable
+from raftdjango.formats.archive.files import BASE
+from raftdjango.formats.archive.writing import is_restore
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind, encode_apply_result
+from raftdjango.formats.entries import entry_pb2 as pb
+from raftdjango.formats.entries.locked_rows import body_field
+from raftdjango.utils.files.locations import DirectoryLocation
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator
 
-    from raftdjango.archive import ArchiveFile, Timeline
-    from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.formats.archive import ArchiveFile, Timeline
+    from raftdjango.formats.entries.feed import FeedEntry
+    from raftdjango.utils.files.progress import ProgressCallback
 
 APPLIED = encode_apply_result(ApplyResult(ApplyResultKind.APPLIED))
 """The prefix of every successful apply result. Decoding the result would take much longer."""

@@ -10,18 +10,18 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import decode_apply_result
-from raftdjango.entries.operations import BLIND_INSERT, INSERT, UPDATE
-from raftdjango.entries.rows import COLUMNS_MAX, iterate_rows, unpack_row
+from raftdjango.formats.entries import decode_apply_result
+from raftdjango.formats.entries.operations import BLIND_INSERT, INSERT, UPDATE
+from raftdjango.formats.entries.rows import COLUMNS_MAX, iterate_rows, unpack_row
 from raftdjango.ops.history.changes import TableCount
 from raftdjango.ops.history.writes import Bound
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from raftdjango.entries import entry_pb2 as pb
+    from raftdjango.formats.entries import entry_pb2 as pb
+    from raftdjango.formats.sql.values import Row
     from raftdjango.ops.history.writes import Outline, Write
-    from raftdjango.sql.values import Row
 
 KEYS_MAX = 50_000
 """The number of keys to remember for one change. Any further rows count as if they had no keys."""

@@ -10,10 +10,8 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.client.ids import ORIGIN_SLICE
-from raftdjango.entries.origins import read_origin
-from raftdjango.fileio.progress import no_progress
-from raftdjango.messages.advice import command, instruction
+from raftdjango.backends.node_client.ids import ORIGIN_SLICE
+from raftdjango.formats.entries.origins import read_origin
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.changes import OWN_HISTORY, ChangeId, CommitRange
 from raftdjango.ops.history.collecting import (
@@ -34,15 +32,17 @@ from raftdjango.ops.history.commits import (
     read_entries,
 )
 from raftdjango.ops.history.window import archived_aliases, committed_index, current_timeline
+from raftdjango.utils.advice import command, instruction
+from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.archive import Timeline
-    from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.formats.archive import Timeline
+    from raftdjango.formats.entries.feed import FeedEntry
     from raftdjango.ops.history.changes import Change, Source
     from raftdjango.ops.history.commits import Gap
+    from raftdjango.utils.files.progress import ProgressCallback
 
 SEARCH_MARGIN_MS = 5 * 60_000
 """Allows for the delay between a proposal and its commit, and for the clocks of other leaders."""

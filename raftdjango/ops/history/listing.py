@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.archive.time_index import CLOCK_SKEW_MAX_MS
 from raftdjango.conf import group_of, main_alias
-from raftdjango.fileio.progress import no_progress
+from raftdjango.formats.archive import ArchiveError, open_archive
+from raftdjango.formats.archive.time_index import CLOCK_SKEW_MAX_MS
+from raftdjango.formats.sql.schema import fold_case
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.changes import OWN_HISTORY
 from raftdjango.ops.history.collecting import Collector, machine_names
@@ -32,17 +32,17 @@ from raftdjango.ops.history.commits import (
 from raftdjango.ops.history.ranking import Order, Ranking
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.ops.history.window import archived_aliases, catch_up, committed_index, find_window
-from raftdjango.sql.schema import fold_case
+from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
 
-    from raftdjango.archive import Timeline
-    from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.formats.archive import Timeline
+    from raftdjango.formats.entries.feed import FeedEntry
     from raftdjango.ops.history.changes import Change, Source
     from raftdjango.ops.history.ranking import Part
     from raftdjango.ops.history.window import Window
+    from raftdjango.utils.files.progress import ProgressCallback
 
 __all__ = ["Listing", "Order", "Query", "list_changes"]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdjango.messages.advice import CONTAINER, OWN_TOOLS, instruction, reader
+from raftdjango.utils.advice import CONTAINER, OWN_TOOLS, instruction, reader
 
 
 def describe_missing_archive() -> str:

@@ -12,11 +12,11 @@ from django.db import Error
 from django.utils.translation import gettext, ngettext
 
 from raftdjango.consistency import local
+from raftdjango.formats.sql.schema import fold_case
 from raftdjango.ops.history.changes import PARTIAL_PREFIX, UNFINISHED_SUFFIX, ChangeKind
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.shards.current import NoShardChosen
 from raftdjango.shards.databases import KEYS_TABLE
-from raftdjango.sql.schema import fold_case
 from raftdjango.storage.tables import FILE_TABLE
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from django.db.models import Model
 
-    from raftdjango.entries.origins import Origin
+    from raftdjango.formats.entries.origins import Origin
     from raftdjango.ops.history.changes import Change, TableCount
 
 

@@ -14,22 +14,22 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.apps import apps
 from django.conf import settings
 
-from raftdjango.archive.writing import is_restore
-from raftdjango.entries.origins import OriginKind, read_origin
+from raftdjango.formats.archive.writing import is_restore
+from raftdjango.formats.entries.origins import OriginKind, read_origin
+from raftdjango.formats.sql.schema import fold_case
+from raftdjango.formats.sql.values import INTEGER_MAX
 from raftdjango.ops.history.collecting import Undos, change_key
 from raftdjango.ops.history.commits import is_commit, proposal_id_of
 from raftdjango.ops.history.naming import name_of
 from raftdjango.ops.history.tables import OUTBOX_TABLE, never_undone_tables
 from raftdjango.ops.history.writes import Outline, shape_of
 from raftdjango.ops.inert import PERIODIC_TASK_TABLE
-from raftdjango.sql.schema import fold_case
-from raftdjango.sql.values import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
-    from raftdjango.entries.feed import FeedEntry
-    from raftdjango.entries.origins import Origin
+    from raftdjango.formats.entries.feed import FeedEntry
+    from raftdjango.formats.entries.origins import Origin
     from raftdjango.ops.history.writes import Write
 
 RECENT_ROWS_MAX = 20_000

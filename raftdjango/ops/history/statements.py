@@ -5,13 +5,13 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.sql.classify import parse
-from raftdjango.sql.tokenizer import NO_TOKEN, tokenize
+from raftdjango.formats.sql.classify import parse
+from raftdjango.formats.sql.tokenizer import NO_TOKEN, tokenize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.sql.tokenizer import Token
+    from raftdjango.formats.sql.tokenizer import Token
 
 _WORDS_MAX = 10
 """Enough tokens to reach the last table name in any statement that this module recognizes."""

@@ -14,12 +14,12 @@ from django.core.cache.backends.db import DatabaseCache
 from django.utils.module_loading import import_string
 
 from raftdjango.backends.sqlite3.fences import LOCK_TABLES
+from raftdjango.formats.sql.schema import fold_case
+from raftdjango.formats.system_tables.site_tables import HOSTING_TABLES
+from raftdjango.formats.system_tables.transient import TRANSIENT_TABLES
 from raftdjango.ops.inert import OTHER_QUEUES
 from raftdjango.shards.databases import KEYS_TABLE
-from raftdjango.sql.schema import fold_case
 from raftdjango.storage.tables import CHUNK_TABLE, UNUSED_TABLE
-from raftdjango.system_tables.site_tables import HOSTING_TABLES
-from raftdjango.system_tables.transient import TRANSIENT_TABLES
 
 MIGRATIONS_TABLE = "django_migrations"
 OUTBOX_TABLE = "raft_outbox"

@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.archive import open_archive
-from raftdjango.archive.time_index import TimeIndex
 from raftdjango.conf import backed_up_aliases, group_of, main_alias
 from raftdjango.exceptions import ReplicationError
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.archive import open_archive
+from raftdjango.formats.archive.time_index import TimeIndex
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.changes import OWN_HISTORY
 from raftdjango.ops.history.commits import first_entry_index, last_entry_index
@@ -25,12 +24,13 @@ from raftdjango.ops.timelines.local_cluster import (
 )
 from raftdjango.ops.timelines.resolver import Scope, TimelineResolver
 from raftdjango.ops.timelines.restore_points import local_clock, other_timelines
+from raftdjango.utils.advice import instruction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from raftdjango.archive import Archive, PointInTime, Timeline
-    from raftdjango.archive.time_index import LookupResult
+    from raftdjango.formats.archive import Archive, PointInTime, Timeline
+    from raftdjango.formats.archive.time_index import LookupResult
     from raftdjango.ops.history.changes import Source
 
 WINDOW_MARGIN_MS = 5 * 60_000

@@ -14,10 +14,10 @@ from __future__ import annotations
 from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries.codec import LARGE_BYTES
-from raftdjango.entries.immutable import immutable
-from raftdjango.entries.operations import (
+from raftdjango.formats.entries import entry_pb2 as pb
+from raftdjango.formats.entries.codec import LARGE_BYTES
+from raftdjango.formats.entries.immutable import immutable
+from raftdjango.formats.entries.operations import (
     BLIND_DELETE,
     BLIND_INSERT,
     BLIND_UPDATE,
@@ -28,15 +28,15 @@ from raftdjango.entries.operations import (
     STATEMENT,
     UPDATE,
 )
-from raftdjango.entries.packed import split_command
-from raftdjango.entries.rows import COLUMNS_MAX, iterate_rows
+from raftdjango.formats.entries.packed import split_command
+from raftdjango.formats.entries.rows import COLUMNS_MAX, iterate_rows
+from raftdjango.formats.system_tables.schema import is_project_name
 from raftdjango.ops.history.statements import target_of
-from raftdjango.system_tables.schema import is_project_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.formats.entries.feed import FeedEntry
 
 _LISTED_VERBS = {
     INSERT: "INSERT",

@@ -17,23 +17,23 @@ from django.core.files.storage import FileSystemStorage
 from django.db import Error, models
 from django.utils.translation import gettext
 
-from raftdjango.applier import open_database, open_for_editing
-from raftdjango.messages.advice import command
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import fold_case, has_table
+from raftdjango.node.applier import open_database, open_for_editing
 from raftdjango.ops.missing_rows.plan import ValueConflicts
 from raftdjango.ops.missing_rows.scratch_tables import TO_RESTORE
 from raftdjango.ops.text.times import format_time
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fold_case, has_table
 from raftdjango.storage.backend import ReplicatedStorage, bucket_of
 from raftdjango.storage.tables import FILE_TABLE, display_name
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
     from pathlib import Path
 
+    from raftdjango.formats.sql.schema import TableDefinition
     from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.missing_rows.scratch_tables import MissingRows
-    from raftdjango.sql.schema import TableDefinition
 
 NAMES_SHOWN_MAX = 20
 """Maximum number of file names in a list."""

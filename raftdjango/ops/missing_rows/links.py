@@ -15,16 +15,22 @@ from django.apps import apps
 from django.db import models
 from django.db.models import ForeignObject
 
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import (
+    fetch_all,
+    fold_case,
+    foreign_keys,
+    has_table,
+    unique_indexes,
+)
 from raftdjango.ops.missing_rows.trees import find_trees
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fetch_all, fold_case, foreign_keys, has_table, unique_indexes
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterator, Mapping
 
-    from raftdjango.sql.schema import TableDefinition
+    from raftdjango.formats.sql.schema import TableDefinition
 
 
 class LinkKind(Enum):

@@ -17,7 +17,6 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.utils.translation import gettext
 
 from raftdjango.conf import is_shard
-from raftdjango.messages.advice import command
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.migration_effects import (
     Effect,
@@ -25,6 +24,7 @@ from raftdjango.ops.missing_rows.migration_effects import (
     manual_migration_advice,
 )
 from raftdjango.shards.current import using_shard
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -23,11 +23,11 @@ from django.db.backends.sqlite3.schema import DatabaseSchemaEditor
 from django.db.migrations.operations import fields, models
 from django.utils.translation import gettext
 
-from raftdjango.messages.advice import command
+from raftdjango.formats.sql.schema import fold_case
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.scratch_tables import ordinary_tables
 from raftdjango.ops.text.times import format_time
-from raftdjango.sql.schema import fold_case
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

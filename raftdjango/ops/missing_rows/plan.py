@@ -20,10 +20,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.apps import apps
 from django.utils.translation import gettext, ngettext
 
-from raftdjango.applier.key_leases import highest_key, next_key
-from raftdjango.applier.schema_cache import SchemaCache
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
-from raftdjango.messages.advice import command
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import fold_case, objects
+from raftdjango.formats.system_tables.cache import is_cache_table
+from raftdjango.formats.system_tables.transient import CHANNEL_TABLE
+from raftdjango.node.applier.key_leases import highest_key, next_key
+from raftdjango.node.applier.schema_cache import SchemaCache
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.links import CASCADING_KINDS, Link, LinkKind, find_links
 from raftdjango.ops.missing_rows.scratch_tables import (
@@ -35,16 +38,13 @@ from raftdjango.ops.missing_rows.scratch_tables import (
     MissingRows,
     column_list,
 )
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fold_case, objects
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
-from raftdjango.system_tables.cache import is_cache_table
-from raftdjango.system_tables.transient import CHANNEL_TABLE
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
-    from raftdjango.sql.schema import SchemaObject, TableDefinition
+    from raftdjango.formats.sql.schema import SchemaObject, TableDefinition
 
 EXAMPLES_MAX = 5
 """Maximum number of rows that are listed individually for each table and type of conflict."""

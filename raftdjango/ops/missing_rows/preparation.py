@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.applier import copy_database, open_for_editing, open_snapshot
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.fileio.temporary import checking_space
+from raftdjango.formats.sql.schema import database_path
+from raftdjango.node.applier import copy_database, open_for_editing, open_snapshot
 from raftdjango.ops.adoption.adopt import copy_file
 from raftdjango.ops.backups.database_mark import check_source_database
 from raftdjango.ops.backups.full_disk import reporting_full_disk
@@ -26,7 +26,7 @@ from raftdjango.ops.missing_rows.files import (
 from raftdjango.ops.missing_rows.migrating import migrate_file
 from raftdjango.ops.missing_rows.migration_effects import check_effects
 from raftdjango.ops.missing_rows.plan import RowPlan
-from raftdjango.sql.schema import database_path
+from raftdjango.utils.files.temporary import checking_space
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from django.db.backends.base.base import BaseDatabaseWrapper
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 
 @contextmanager

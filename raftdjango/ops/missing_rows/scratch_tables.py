@@ -16,18 +16,18 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import describe_table, fold_case, objects
+from raftdjango.formats.sql.virtual_tables import shadow_tables, virtual_tables
+from raftdjango.formats.system_tables.schema import is_project_name
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import describe_table, fold_case, objects
-from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
-from raftdjango.system_tables.schema import is_project_name
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterable, Sequence
 
+    from raftdjango.formats.sql.schema import TableDefinition
     from raftdjango.ops.missing_rows.links import Link
-    from raftdjango.sql.schema import TableDefinition
 
 SELECTED = "raftdjango_chosen"
 """Marks the rows that have been selected for the restore."""

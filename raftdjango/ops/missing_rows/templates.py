@@ -9,13 +9,13 @@ from functools import lru_cache
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.raw_text import RawText
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.raw_text import RawText
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftdjango.sql.schema import TableDefinition
+    from raftdjango.formats.sql.schema import TableDefinition
 
     Rows = Sequence[tuple[Any, ...]]
 

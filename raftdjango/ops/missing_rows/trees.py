@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.apps import apps
 
-from raftdjango.sql.schema import fold_case
+from raftdjango.formats.sql.schema import fold_case
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

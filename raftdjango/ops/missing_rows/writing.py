@@ -15,7 +15,9 @@ from django.utils.translation import gettext
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.machine.transaction_memory import fitting_entry_bytes
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.raw_text import read_any_text
+from raftdjango.formats.sql.schema import has_table
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.links import FILE_LINK, LinkKind
 from raftdjango.ops.missing_rows.scratch_tables import (
@@ -33,17 +35,15 @@ from raftdjango.ops.missing_rows.templates import (
     unmatched_rows,
     update_template,
 )
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.raw_text import read_any_text
-from raftdjango.sql.schema import has_table
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE
 from raftdjango.transaction import transaction_mode
+from raftdjango.utils.transaction_memory import fitting_entry_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from raftdjango.formats.sql.schema import TableDefinition
     from raftdjango.ops.missing_rows.plan import RowPlan
-    from raftdjango.sql.schema import TableDefinition
 
     Rows = Sequence[tuple[Any, ...]]
     TableRows = tuple[TableDefinition, Rows]

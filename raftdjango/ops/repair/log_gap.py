@@ -21,7 +21,13 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from raftcore.storage.compacted import read_compacted_entries
-from raftdjango.applier import (
+from raftdjango.backends.node_client.local_database import connect_read_only
+from raftdjango.conf import get_settings
+from raftdjango.formats.archive import ArchiveError, open_archive
+from raftdjango.formats.archive.timeline import PointInTimeUnreachable
+from raftdjango.formats.entries import MalformedCommand, WriteSet, decode_command
+from raftdjango.formats.system_tables.schema import STATE
+from raftdjango.node.applier import (
     Applier,
     ApplyGate,
     LogEntry,
@@ -29,18 +35,12 @@ from raftdjango.applier import (
     open_database,
     remove_database,
 )
-from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.archive.timeline import PointInTimeUnreachable
-from raftdjango.client.local_database import connect_read_only
-from raftdjango.conf import get_settings
-from raftdjango.entries import MalformedCommand, WriteSet, decode_command
-from raftdjango.fileio.progress import no_progress
 from raftdjango.node.database.applier_runner import log_entries
 from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX, APPLY_BATCH_ENTRIES_MAX
 from raftdjango.node.problems import with_reason
 from raftdjango.node.raft.stuck.decision import rejections_among, rejections_in
 from raftdjango.ops.repair.skip_report import SkipReport, name_entries
-from raftdjango.system_tables.schema import STATE
+from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
     import sqlite3
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
 
     from raftcore.storage.protocol import LogStore
     from raftcore.types import Entry
-    from raftdjango.archive import Timeline
-    from raftdjango.system_tables.schema import AppliedState
+    from raftdjango.formats.archive import Timeline
+    from raftdjango.formats.system_tables.schema import AppliedState
 
 
 @dataclass(frozen=True)

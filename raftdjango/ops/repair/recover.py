@@ -25,10 +25,7 @@ from raftcore.storage.errors import LogDamaged, StorageError
 from raftcore.storage.recovery import read_index
 from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
-from raftdjango.applier import Applier, ApplyGate, EnvironmentFault, open_database
-from raftdjango.applier.restoring import RestoreFileMissing, copy_into
-from raftdjango.archive import ArchiveError
-from raftdjango.client.local_database import connect_read_only
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.conf import (
     database_arguments,
     database_path,
@@ -36,19 +33,26 @@ from raftdjango.conf import (
     group_of,
     replicated_aliases,
 )
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.cluster_id import recovered_id
-from raftdjango.data_dir.database_lock import DatabaseInUse, check_not_in_use
-from raftdjango.data_dir.errors import StartupError
-from raftdjango.data_dir.identity import Identity, open_identity, with_cluster, write_identity
-from raftdjango.data_dir.lock import DataDirLock
-from raftdjango.data_dir.on_demand_files import is_locked
-from raftdjango.data_dir.set_aside_marker import SetAsideMarker
-from raftdjango.entries import member_name
-from raftdjango.fileio import durable, unsynced
-from raftdjango.fileio.permissions import owner_of
-from raftdjango.fileio.progress import ProgressCallback, no_progress
-from raftdjango.messages.advice import EACH, HERE, command, instruction
+from raftdjango.formats.archive import ArchiveError
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.cluster_id import recovered_id
+from raftdjango.formats.data_dir.database_lock import DatabaseInUse, check_not_in_use
+from raftdjango.formats.data_dir.errors import StartupError
+from raftdjango.formats.data_dir.identity import (
+    Identity,
+    open_identity,
+    with_cluster,
+    write_identity,
+)
+from raftdjango.formats.data_dir.lock import DataDirLock
+from raftdjango.formats.data_dir.on_demand_files import is_locked
+from raftdjango.formats.data_dir.set_aside_marker import SetAsideMarker
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.sql.integrity import describe_corruption, may_be_corruption
+from raftdjango.formats.system_tables.members import read_members
+from raftdjango.formats.system_tables.schema import MEMBER, STATE, AppliedState, read_state
+from raftdjango.node.applier import Applier, ApplyGate, EnvironmentFault, open_database
+from raftdjango.node.applier.restoring import RestoreFileMissing, copy_into
 from raftdjango.node.database.applier_runner import apply_log
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.invalid_wal import repair_invalid_wal
@@ -67,9 +71,10 @@ from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import probe_cluster
 from raftdjango.ops.repair.log_gap import LogGap, completed_copy, find_gap
-from raftdjango.sql.integrity import describe_corruption, may_be_corruption
-from raftdjango.system_tables.members import read_members
-from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
+from raftdjango.utils.advice import EACH, HERE, command, instruction
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.files.permissions import owner_of
+from raftdjango.utils.files.progress import ProgressCallback, no_progress
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

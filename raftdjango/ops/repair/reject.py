@@ -10,8 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import database_arguments, get_settings, group_of
-from raftdjango.machine.polling import polling
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.wire.peer_pb2 import StuckEntry
 from raftdjango.node.link.calls import RejectEntry
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.problems import sentence
@@ -19,12 +18,13 @@ from raftdjango.node.raft.stuck.rejection import PROMISE_DURATION_MS, REPORT_AGE
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable, get_status, is_open, wait_for_leader
-from raftdjango.wire.peer_pb2 import StuckEntry
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.polling import polling
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftdjango.wire.status import StuckEntryStatus
+    from raftdjango.formats.wire.status import StuckEntryStatus
 
 DECISION_TIMEOUT_S = PROMISE_DURATION_MS / 1000 + 10
 """How long to wait for the members to agree on a rejection."""

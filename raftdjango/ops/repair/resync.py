@@ -11,9 +11,7 @@ from typing import TYPE_CHECKING
 from django.utils.translation import gettext
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.fileio.progress import no_progress
-from raftdjango.machine.polling import polling
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.wire.status import Health
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.problems import join_sentences, sentence, with_reason
@@ -21,11 +19,13 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.overview import get_member_status, get_overview
 from raftdjango.ops.health.status import Unreachable, get_status
-from raftdjango.wire.status import Health
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.polling import polling
 
 if TYPE_CHECKING:
-    from raftdjango.fileio.progress import ProgressCallback
-    from raftdjango.wire.status import Status
+    from raftdjango.formats.wire.status import Status
+    from raftdjango.utils.files.progress import ProgressCallback
 
 POLL_INTERVAL_S = 0.3
 REPORT_DELAY_S = 1.5

@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import Literal
 
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.set_aside_marker import SetAsideMarker
-from raftdjango.fileio import durable
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.set_aside_marker import SetAsideMarker
 from raftdjango.node.database.quarantine import JOURNAL_SUFFIXES, has_data, is_lost, move_database
 from raftdjango.node.raft.watermarks import mark_entries_lost
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files import durable
 
 
 def site_paths(*, is_member: bool) -> set[Path]:

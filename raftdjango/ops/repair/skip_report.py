@@ -9,13 +9,19 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import ApplyResultKind, BlindInsert, BlindUpdate, WriteSet, decode_command
-from raftdjango.entries.packed import has_operation
+from raftdjango.formats.entries import (
+    ApplyResultKind,
+    BlindInsert,
+    BlindUpdate,
+    WriteSet,
+    decode_command,
+)
+from raftdjango.formats.entries.packed import has_operation
 from raftdjango.node.database.long_entry import table_names
 from raftdjango.ops.text.lists import format_list
 
 if TYPE_CHECKING:
-    from raftdjango.applier import Applied, LogEntry
+    from raftdjango.node.applier import Applied, LogEntry
 
 
 @dataclass

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.applier import open_database
-from raftdjango.applier.checkpoints import empty_wal
 from raftdjango.conf import database_path, get_settings
-from raftdjango.data_dir.errors import StartupError
-from raftdjango.data_dir.lock import DataDirLock
-from raftdjango.fileio.space import describe_shortage
-from raftdjango.fileio.sqlite_temp import set_sqlite_temp_directory
+from raftdjango.formats.data_dir.errors import StartupError
+from raftdjango.formats.data_dir.lock import DataDirLock
+from raftdjango.node.applier import open_database
+from raftdjango.node.applier.checkpoints import empty_wal
 from raftdjango.node.problems import sentence
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair.recover import stop_and_repeat
+from raftdjango.utils.files.space import describe_shortage
+from raftdjango.utils.files.sqlite_temp import set_sqlite_temp_directory
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -11,8 +11,7 @@ import time
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.entries import RESTORE_FORMAT_VERSION, Compare
-from raftdjango.fileio.progress import no_progress
+from raftdjango.formats.entries import RESTORE_FORMAT_VERSION, Compare
 from raftdjango.node.database.comparing import POLL_INTERVAL_S, DigestDeadline, diverging_tables
 from raftdjango.node.link.calls import GetDigests
 from raftdjango.node.link.remote import TIMEOUT_S, Caller
@@ -21,11 +20,12 @@ from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import wait_for_leader, wait_until_open
 from raftdjango.ops.local_node import propose
 from raftdjango.ops.parallel import map_in_threads
+from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
-    from raftdjango.applier.digests import Digests
-    from raftdjango.fileio.progress import ProgressCallback
-    from raftdjango.wire.status import MemberStatus
+    from raftdjango.formats.wire.status import MemberStatus
+    from raftdjango.node.applier.digests import Digests
+    from raftdjango.utils.files.progress import ProgressCallback
 
 STEPS_PER_MEMBER = 1000
 """Number of steps that each member contributes to the progress bar."""

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings
-from raftdjango.fileio.locations import LocationError
-from raftdjango.messages.advice import HERE, OWN_TOOLS, command, is_for_console_script, reader
 from raftdjango.ops.backups.catalog import LATEST, Catalog, RunSelector, default_location
 from raftdjango.ops.backups.manifest import SUFFIX
 from raftdjango.ops.backups.older_layouts import read_record
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.advice import HERE, OWN_TOOLS, command, is_for_console_script, reader
+from raftdjango.utils.files.locations import LocationError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -13,8 +13,8 @@ from django.db import Error, connections
 from raftdjango.cache.database import CacheDatabase
 from raftdjango.cache.options import parse_options
 from raftdjango.consistency import linearizable
+from raftdjango.formats.system_tables.cache import existing_cache_tables
 from raftdjango.ops.site_databases import cache_aliases
-from raftdjango.system_tables.cache import existing_cache_tables
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from raftdjango.client.local_database import has_project_tables, local_state
-from raftdjango.client.starter import starter_for
+from raftdjango.backends.node_client.local_database import has_project_tables, local_state
+from raftdjango.backends.node_client.starter import starter_for
 from raftdjango.conf import database_path, get_settings, replicated_aliases
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.identity import cluster_ids
-from raftdjango.data_dir.known_addresses import BEING_CLONED, clone_reason
-from raftdjango.data_dir.on_demand_files import is_locked
-from raftdjango.messages.advice import HERE, instruction
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.identity import cluster_ids
+from raftdjango.formats.data_dir.known_addresses import BEING_CLONED, clone_reason
+from raftdjango.formats.data_dir.on_demand_files import is_locked
 from raftdjango.ops import clone
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable
+from raftdjango.utils.advice import HERE, instruction
 
 
 def is_empty_machine() -> bool:

@@ -14,13 +14,13 @@ import sqlite3
 from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING
 
-from raftdjango.client.local_database import connect_read_only
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.conf import database_path
+from raftdjango.formats.sql.schema import has_table
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.restore.tasks import compare_tasks
 from raftdjango.ops.text.lists import format_list
-from raftdjango.sql.schema import has_table
 from raftdjango.storage.tables import FILE_TABLE, display_name
 
 if TYPE_CHECKING:

@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.errors import OperationAborted
     from raftdjango.ops.restore.preview import DatabasePreview
     from raftdjango.ops.restore.tasks import RestoredTasks
     from raftdjango.ops.restore.undo import ArchiveUndo
     from raftdjango.ops.timelines.restore_points import RestorePoint
+    from raftdjango.utils.files.progress import ProgressCallback
 
 
 class SourceListener(Protocol):

@@ -5,21 +5,21 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.archive.missing_writes import Records, pass_on
 from raftdjango.conf import backed_up_aliases, get_settings, group_of
-from raftdjango.data_dir.cluster_id import ORIGIN_BYTES
-from raftdjango.machine.polling import polling
-from raftdjango.messages.advice import command
+from raftdjango.formats.archive import ArchiveError, open_archive
+from raftdjango.formats.archive.missing_writes import Records, pass_on
+from raftdjango.formats.data_dir.cluster_id import ORIGIN_BYTES
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.ops.timelines.local_cluster import archive_status, cluster_state
+from raftdjango.utils.advice import command
+from raftdjango.utils.polling import polling
 
 if TYPE_CHECKING:
-    from raftdjango.archive import Timeline
-    from raftdjango.archive.missing_writes import Finding
+    from raftdjango.formats.archive import Timeline
+    from raftdjango.formats.archive.missing_writes import Finding
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.restore.source import Origin
 

@@ -21,12 +21,12 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.applier import open_for_editing
-from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.archive.writing import is_restore
-from raftdjango.client.local_database import connect_read_only
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.conf import get_settings, group_of, main_alias
-from raftdjango.fileio.locations import is_alias
+from raftdjango.formats.archive import ArchiveError, open_archive
+from raftdjango.formats.archive.writing import is_restore
+from raftdjango.formats.sql.schema import has_table
+from raftdjango.node.applier import open_for_editing
 from raftdjango.ops.backups.catalog import Catalog
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.manifest import CLUSTER_ID_DIGITS, local_cluster_id
@@ -41,19 +41,19 @@ from raftdjango.ops.history.writes import Outline
 from raftdjango.ops.restore.source import local_copy
 from raftdjango.ops.text.times import format_time
 from raftdjango.ops.timelines.restore_points import now_ms
-from raftdjango.sql.schema import has_table
 from raftdjango.storage.tables import FILE_TABLE, SCHEMA
+from raftdjango.utils.files.locations import is_alias
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
-    from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.formats.entries.feed import FeedEntry
+    from raftdjango.formats.sql.values import Row
     from raftdjango.ops.history.window import Window
     from raftdjango.ops.missing_rows.files import Upload
     from raftdjango.ops.restore.listener import SourceListener
     from raftdjango.ops.restore.source import Origin, SourceFile
-    from raftdjango.sql.values import Row
+    from raftdjango.utils.files.progress import ProgressCallback
 
     Finder = Callable[[sqlite3.Connection, Collection[Upload]], None]
     """A function that adds as many of the uploads as it can to a database."""

@@ -2,7 +2,7 @@
 
     | setup      | class           | who stops and resumes the processes                       |
     |------------|-----------------|-----------------------------------------------------------|
-    | servers    | `AgentPause`    | the agent on each machine (`hosting/raftsite/`)           |
+    | servers    | `AgentPause`    | the agent on each machine (`hosting/over_ssh/`)           |
     | containers | `LeasePause`    | each container (`hosting/container/restoring.py`)         |
     | other      | `OperatorPause` | the operator                                              |
 
@@ -15,9 +15,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from raftdjango.conf import get_settings, main_alias
-from raftdjango.messages.advice import SERVER, is_deployed_machine
 from raftdjango.ops.health.status import get_status
 from raftdjango.ops.restore import outcome
+from raftdjango.utils.advice import SERVER, is_deployed_machine
 
 if TYPE_CHECKING:
     from raftdjango.ops.dialog import Dialog

@@ -19,17 +19,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.applier import remove_database
+from raftdjango.backends.node_client import proposal_ids
 from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
-from raftdjango.client import proposal_ids
 from raftdjango.conf import database_path, get_settings, group_of
-from raftdjango.data_dir import layout
-from raftdjango.entries import RESTORE_FORMAT_VERSION, Command, Restore, encode_command
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.fileio import durable, unsynced
-from raftdjango.fileio.transfer import CHUNKS_IN_FLIGHT_MAX, digest_of
-from raftdjango.fileio.unix import lock_file
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.entries import RESTORE_FORMAT_VERSION, Command, Restore, encode_command
+from raftdjango.node.applier import remove_database
 from raftdjango.node.database.uploads import finalize_upload
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.remote import Caller
@@ -42,12 +38,16 @@ from raftdjango.ops.local_node import node_client
 from raftdjango.ops.parallel import map_in_threads
 from raftdjango.ops.restore.undo import BackgroundIntegrityCheck
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.files.transfer import CHUNKS_IN_FLIGHT_MAX, digest_of
+from raftdjango.utils.files.unix import lock_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 CHUNK_BYTES = 768 * 1024
 """Bytes of file data per request. The whole request must fit in nginx's default limit of 1 MiB."""

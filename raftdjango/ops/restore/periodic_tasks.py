@@ -19,8 +19,8 @@ from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 
 from raftdjango.celery.due_times import DueEntry
+from raftdjango.formats.sql.schema import names
 from raftdjango.ops.inert import HOUSEKEEPING_TASKS, PERIODIC_TASK_TABLE
-from raftdjango.sql.schema import names
 
 if TYPE_CHECKING:
     import sqlite3

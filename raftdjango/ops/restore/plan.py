@@ -20,11 +20,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import ArchiveError
-from raftdjango.client.local_database import has_project_tables
+from raftdjango.backends.node_client.local_database import has_project_tables
 from raftdjango.conf import database_path, get_settings, replicated_aliases
-from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
+from raftdjango.formats.archive import ArchiveError
+from raftdjango.formats.entries import RESTORE_FORMAT_VERSION
 from raftdjango.ops import clone
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.shard_files import (

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.utils.translation import gettext
 
 from raftdjango.conf import database_arguments
-from raftdjango.messages.advice import HERE, command
+from raftdjango.formats.sql.integrity import describe_corruption
+from raftdjango.formats.system_tables.site_tables import HOSTING_TABLES
 from raftdjango.ops.backups.comparison import (
     TableChange,
     table_changes,
 )
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.sql.integrity import describe_corruption
-from raftdjango.system_tables.site_tables import HOSTING_TABLES
+from raftdjango.utils.advice import HERE, command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

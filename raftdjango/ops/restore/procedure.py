@@ -16,10 +16,9 @@ import threading
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from typing import TYPE_CHECKING, NoReturn
 
-from raftdjango.checks.storages import storage_databases
-from raftdjango.client.local_database import has_project_tables, local_state
+from raftdjango.backends.node_client.local_database import has_project_tables, local_state
 from raftdjango.conf import database_path, get_settings, main_alias
-from raftdjango.messages.advice import HERE, command
+from raftdjango.integration.checks.storages import storage_databases
 from raftdjango.ops import clone
 from raftdjango.ops.errors import OperationAborted, RestoreUncertain
 from raftdjango.ops.health.audit_trail import record_event
@@ -40,6 +39,7 @@ from raftdjango.ops.restore.undo import UndoPoint
 from raftdjango.ops.restore.undo_steps import create_undo_point_or_ask, report_undo
 from raftdjango.ops.site_record import is_production
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.utils.advice import HERE, command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -17,14 +17,11 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.applier import open_database, remove_database
-from raftdjango.applier.digests import project_tables, tables_digest
-from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import backed_up_aliases, database_path, get_settings, group_of
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.fileio.progress import no_progress
-from raftdjango.fileio.space import describe_shortage
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.archive import ArchiveError, open_archive
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.node.applier import open_database, remove_database
+from raftdjango.node.applier.digests import project_tables, tables_digest
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 from raftdjango.node.status.audit_trail.files import submit_event
 from raftdjango.node.status.audit_trail.rehearsals import (
@@ -38,12 +35,15 @@ from raftdjango.ops.backups.replay import Replay, describe_skipped_files, replay
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import read_audit_trail
 from raftdjango.ops.timelines.local_cluster import own_timeline, wait_for_archive
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.files.space import describe_shortage
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.archive import Timeline
+    from raftdjango.formats.archive import Timeline
 
 
 def rehearse_all() -> dict[str, int]:

@@ -20,25 +20,25 @@ import sqlite3
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import open_for_editing
-from raftdjango.client import retirement
+from raftdjango.backends.node_client import retirement
 from raftdjango.conf import backed_up_aliases, database_path
-from raftdjango.machine.wall_clock import wall_time
-from raftdjango.migration_analysis.reports import format_keys, to_set
-from raftdjango.ops.backups.full_disk import reporting_full_disk
-from raftdjango.ops.health import release_fit
-from raftdjango.ops.health.release_fit import DeployRecords, is_retired_in, read_records
-from raftdjango.ops.text.escaping import escape_unprintable
-from raftdjango.settings.deploy import deploy_settings
-from raftdjango.shards.databases import KEYS_ALIAS
-from raftdjango.sql.schema import has_table
-from raftdjango.system_tables.site_tables import (
+from raftdjango.formats.sql.schema import has_table
+from raftdjango.formats.system_tables.site_tables import (
     CONTAINER_TABLE,
     CREATE_CONTAINER_TABLE,
     CUTOVER_TABLE,
     DROPS_REVOKED,
     RETIRED_TABLE,
 )
+from raftdjango.integration.migration_analysis.reports import format_keys, to_set
+from raftdjango.node.applier import open_for_editing
+from raftdjango.ops.backups.full_disk import reporting_full_disk
+from raftdjango.ops.health import release_fit
+from raftdjango.ops.health.release_fit import DeployRecords, is_retired_in, read_records
+from raftdjango.ops.text.escaping import escape_unprintable
+from raftdjango.settings.deploy import deploy_settings
+from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

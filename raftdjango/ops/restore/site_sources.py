@@ -11,11 +11,10 @@ import re
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import backed_up_aliases, get_settings, group_of, replicated_aliases
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.undo_backups import UNDO_BACKUP_DAYS
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.archive import ArchiveError, open_archive
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.undo_backups import UNDO_BACKUP_DAYS
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
@@ -24,11 +23,12 @@ from raftdjango.ops.text.times import format_time, parse_index
 from raftdjango.ops.timelines.resolver import Scope, TimelineResolver
 from raftdjango.ops.timelines.restore_points import find_restore_point, now_ms
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.utils.advice import instruction
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.archive import PointInTime
+    from raftdjango.formats.archive import PointInTime
     from raftdjango.ops.restore.request import RestoreRequest
     from raftdjango.ops.restore.undo import ArchiveUndo
 

@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of
+from raftdjango.formats.archive import ArchiveError, open_archive
 from raftdjango.ops.backups.catalog import describe_file
 from raftdjango.ops.backups.manifest import CLUSTER_ID_DIGITS
 from raftdjango.ops.backups.paths import scratch_directory

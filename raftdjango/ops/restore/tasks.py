@@ -25,9 +25,9 @@ from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 
-from raftdjango.applier import open_database, open_for_editing
-from raftdjango.client.local_database import connect_read_only
-from raftdjango.sql.schema import names
+from raftdjango.backends.node_client.local_database import connect_read_only
+from raftdjango.formats.sql.schema import names
+from raftdjango.node.applier import open_database, open_for_editing
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -14,12 +14,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.client.local_database import connect_read_only
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
-from raftdjango.data_dir.undo_backups import new_undo_backup, undo_backups
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.progress import no_progress
+from raftdjango.formats.archive import ArchiveError, open_archive
+from raftdjango.formats.data_dir.undo_backups import new_undo_backup, undo_backups
+from raftdjango.formats.system_tables.site_tables import has_site_tables
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.uploads import describe_restore_shortage
 from raftdjango.ops.backups.backup import write_backup
@@ -32,14 +31,15 @@ from raftdjango.ops.timelines.local_cluster import (
     own_timeline,
     wait_for_archive,
 )
-from raftdjango.system_tables.site_tables import has_site_tables
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
     from pathlib import Path
 
-    from raftdjango.archive import Timeline
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.formats.archive import Timeline
+    from raftdjango.utils.files.progress import ProgressCallback
 
 UNDO_BACKUPS_MAX = 3
 """Maximum number of undo backups to keep, so that repeated restores cannot fill the disk."""

@@ -17,13 +17,13 @@ from django.apps import apps
 from django.core.exceptions import SuspiciousFileOperation
 from django.db import models
 
-from raftdjango.applier.database import register_functions
-from raftdjango.client.local_database import connect_read_only
+from raftdjango.backends.node_client.local_database import connect_read_only
 from raftdjango.conf import backed_up_aliases, database_path
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import names, read_table
+from raftdjango.node.applier.database import register_functions
 from raftdjango.ops.missing_rows.files import Upload
 from raftdjango.ops.restore.nearby_uploads import UploadSearch
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import names, read_table
 from raftdjango.storage.backend import bucket_of
 from raftdjango.storage.bucket import normalize_name
 from raftdjango.storage.tables import FILE_TABLE, display_name

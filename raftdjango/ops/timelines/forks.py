@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import PointInTimeUnreachable
-from raftdjango.archive.missing_writes import Records
+from raftdjango.formats.archive import PointInTimeUnreachable
+from raftdjango.formats.archive.missing_writes import Records
 from raftdjango.node.archiving.missing_writes import is_lasting_write
 from raftdjango.ops.timelines.local_cluster import contains_entry
 
 if TYPE_CHECKING:
-    from raftdjango.archive import Timeline
+    from raftdjango.formats.archive import Timeline
 
 
 class Fork:

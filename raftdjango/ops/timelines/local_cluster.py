@@ -18,28 +18,28 @@ from typing import TYPE_CHECKING
 from django.db import Error, connections
 from django.utils.translation import gettext
 
-from raftdjango.archive import PointInTimeUnreachable
-from raftdjango.archive.reader import describe_timelines
+from raftdjango.backends.node_client.local_database import has_project_tables, local_state
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.client.local_database import has_project_tables, local_state
 from raftdjango.conf import database_path, get_settings, group_of
-from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
-from raftdjango.entries import Barrier
 from raftdjango.exceptions import ReplicationError
-from raftdjango.fileio.locations import open_location
-from raftdjango.fileio.socket_paths import socket_address
-from raftdjango.fileio.unix import IS_UNIX
-from raftdjango.machine.polling import polling
+from raftdjango.formats.archive import PointInTimeUnreachable
+from raftdjango.formats.archive.reader import describe_timelines
+from raftdjango.formats.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
+from raftdjango.formats.entries import Barrier
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status, wait_until_open
 from raftdjango.ops.local_node import node_client
+from raftdjango.utils.files.locations import open_location
+from raftdjango.utils.files.socket_paths import socket_address
+from raftdjango.utils.files.unix import IS_UNIX
+from raftdjango.utils.polling import polling
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftdjango.archive import Archive, Timeline
-    from raftdjango.system_tables.schema import AppliedState
-    from raftdjango.wire.status import ArchiveStatus
+    from raftdjango.formats.archive import Archive, Timeline
+    from raftdjango.formats.system_tables.schema import AppliedState
+    from raftdjango.formats.wire.status import ArchiveStatus
 
 STATUS_TIMEOUT_S = 3.0
 CATCH_UP_TIMEOUT_S = 15.0

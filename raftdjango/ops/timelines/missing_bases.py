@@ -21,25 +21,25 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import ArchiveError, PointInTime, files
-from raftdjango.archive.errors import ArchiveFileCorrupt, ArchiveFileMissing
-from raftdjango.archive.markers import Ownership
-from raftdjango.archive.missing_writes import COUNT_MAX, describe_count
-from raftdjango.archive.reader import is_after_start, start_ms
-from raftdjango.archive.time_index import TimeIndex
-from raftdjango.archive.timeline import local_time
-from raftdjango.data_dir.cluster_id import recovery_count
-from raftdjango.entries import MalformedCommand, Statement, WriteSet, decode_command
+from raftdjango.formats.archive import ArchiveError, PointInTime, files
+from raftdjango.formats.archive.errors import ArchiveFileCorrupt, ArchiveFileMissing
+from raftdjango.formats.archive.markers import Ownership
+from raftdjango.formats.archive.missing_writes import COUNT_MAX, describe_count
+from raftdjango.formats.archive.reader import is_after_start, start_ms
+from raftdjango.formats.archive.time_index import TimeIndex
+from raftdjango.formats.archive.timeline import local_time
+from raftdjango.formats.data_dir.cluster_id import recovery_count
+from raftdjango.formats.entries import MalformedCommand, Statement, WriteSet, decode_command
+from raftdjango.formats.system_tables.site_tables import HOSTING_TABLES
 from raftdjango.node.archiving.missing_writes import is_lasting_write
 from raftdjango.ops.timelines.sites import ArchivedSite, SiteCatalog
-from raftdjango.system_tables.site_tables import HOSTING_TABLES
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from raftdjango.archive import Timeline
-    from raftdjango.archive.timeline import Span
-    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.formats.archive import Timeline
+    from raftdjango.formats.archive.timeline import Span
+    from raftdjango.formats.entries.feed import FeedEntry
 
 RESTORE_SPREAD_MS_MAX = 600_000
 """How far apart the restores of two databases can be if one command has made both."""

@@ -125,20 +125,25 @@ from typing import TYPE_CHECKING
 from django.db import DEFAULT_DB_ALIAS
 from django.utils.translation import gettext
 
-from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.archive.reader import TimelineSelector, describe_timelines, has_writes, is_blank
 from raftdjango.conf import backed_up_aliases, group_of, main_alias
-from raftdjango.messages.advice import command, instruction
+from raftdjango.formats.archive import ArchiveError, open_archive
+from raftdjango.formats.archive.reader import (
+    TimelineSelector,
+    describe_timelines,
+    has_writes,
+    is_blank,
+)
 from raftdjango.ops import archive_claim
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.timelines import local_cluster
 from raftdjango.ops.timelines.missing_bases import RestorableSites, ShortenedSite
 from raftdjango.ops.timelines.sites import ArchivedSite, SiteCatalog
+from raftdjango.utils.advice import command, instruction
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from raftdjango.archive import Archive, PointInTime, Timeline
+    from raftdjango.formats.archive import Archive, PointInTime, Timeline
 
 
 class Scope(Enum):

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.archive import PointInTimeUnreachable
-from raftdjango.archive.reader import describe_timelines
-from raftdjango.archive.time_index import LocalClock
-from raftdjango.messages.advice import command
+from raftdjango.formats.archive import PointInTimeUnreachable
+from raftdjango.formats.archive.reader import describe_timelines
+from raftdjango.formats.archive.time_index import LocalClock
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
 from raftdjango.ops.timelines import local_cluster
+from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
-    from raftdjango.archive import Archive, PointInTime, Timeline
-    from raftdjango.archive.reader import TimelineSelector
+    from raftdjango.formats.archive import Archive, PointInTime, Timeline
+    from raftdjango.formats.archive.reader import TimelineSelector
     from raftdjango.ops.timelines.resolver import TimelineResolver
 
 LATEST = "latest"

@@ -14,10 +14,11 @@ from itertools import chain, pairwise
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import Timeline, open_archive
-from raftdjango.archive.markers import Ownership
-from raftdjango.archive.missing_writes import Records
-from raftdjango.archive.reader import (
+from raftdjango.conf import backed_up_aliases, group_of
+from raftdjango.formats.archive import Timeline, open_archive
+from raftdjango.formats.archive.markers import Ownership
+from raftdjango.formats.archive.missing_writes import Records
+from raftdjango.formats.archive.reader import (
     has_data,
     has_writes,
     is_after_start,
@@ -25,8 +26,7 @@ from raftdjango.archive.reader import (
     main_group,
     start_ms,
 )
-from raftdjango.archive.time_index import CLOCK_SKEW_MAX_MS
-from raftdjango.conf import backed_up_aliases, group_of
+from raftdjango.formats.archive.time_index import CLOCK_SKEW_MAX_MS
 from raftdjango.ops.timelines import local_cluster
 from raftdjango.ops.timelines.forks import Fork
 from raftdjango.shards.databases import KEYS_ALIAS
@@ -34,7 +34,7 @@ from raftdjango.shards.databases import KEYS_ALIAS
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftdjango.archive.markers import Takeover
+    from raftdjango.formats.archive.markers import Takeover
 
 FORK_DELAY_MAX_MS = 120_000
 """How far apart the forks of two databases can be if the same disk rollback caused both."""

@@ -25,14 +25,15 @@ from typing import TYPE_CHECKING
 from django.db import DatabaseError, IntegrityError, connections
 from django.utils.translation import gettext
 
+from raftdjango.backends.node_client.local_database import local_state
+from raftdjango.backends.node_client.origins import originating
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.client.local_database import local_state
-from raftdjango.client.origins import originating
-from raftdjango.client.socket import SocketClient
 from raftdjango.conf import database_path, main_alias
-from raftdjango.entries.origins import OriginKind
 from raftdjango.exceptions import CommitUncertain, TransactionConflict, TransactionTooLarge
-from raftdjango.fileio.progress import no_progress
+from raftdjango.formats.entries.origins import OriginKind
+from raftdjango.formats.system_tables.schema import CHANGES, STATE
+from raftdjango.formats.wire.replica_pb2 import Entries
 from raftdjango.node.replica.applied import decode_entries
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
@@ -52,16 +53,15 @@ from raftdjango.ops.undo.writing import (
     written_tables,
 )
 from raftdjango.storage.tables import FILE_TABLE
-from raftdjango.system_tables.schema import CHANGES, STATE
-from raftdjango.wire.replica_pb2 import Entries
+from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.formats.entries.feed import FeedEntry
     from raftdjango.ops.undo.plan import UndoPlan
     from raftdjango.ops.undo.rows import Row
+    from raftdjango.utils.files.progress import ProgressCallback
 
 ATTEMPTS_MAX = 10
 """How often a transaction starts over before the undo gives up."""

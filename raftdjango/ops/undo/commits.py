@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.client.ids import ORIGIN_SLICE
-from raftdjango.entries import BlindUpdate, ChangeWhere, Statement, WriteSet, decode_command
-from raftdjango.entries.origins import read_origin
-from raftdjango.entries.packed import has_operation
+from raftdjango.backends.node_client.ids import ORIGIN_SLICE
+from raftdjango.formats.entries import BlindUpdate, ChangeWhere, Statement, WriteSet, decode_command
+from raftdjango.formats.entries.origins import read_origin
+from raftdjango.formats.entries.packed import has_operation
+from raftdjango.formats.sql.schema import fold_case
 from raftdjango.ops.history.changes import PARTIAL_PREFIX
 from raftdjango.ops.history.statements import target_of
-from raftdjango.sql.schema import fold_case
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.entries import Command
-    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.formats.entries import Command
+    from raftdjango.formats.entries.feed import FeedEntry
 
 
 class Commit(NamedTuple):

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.messages.advice import instruction
 from raftdjango.ops.undo.display import format_value, is_secret
 from raftdjango.ops.undo.rows import Reason
+from raftdjango.utils.advice import instruction
 
 if TYPE_CHECKING:
     from collections.abc import Callable

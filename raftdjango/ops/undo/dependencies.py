@@ -10,22 +10,22 @@ from collections import defaultdict
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from raftdjango.formats.sql.quoting import quote
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.ops.missing_rows.links import LinkKind, has_columns
 from raftdjango.ops.undo.identity import Problem, Target, spelled
 from raftdjango.ops.undo.rows import Action, Conflict, Reason, RowId
 from raftdjango.ops.undo.store import Relation
 from raftdjango.ops.undo.writes import PREFIX, placeholders
-from raftdjango.sql.quoting import quote
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from raftdjango.formats.sql.schema import TableDefinition
     from raftdjango.ops.undo.references import Reference
     from raftdjango.ops.undo.rows import Key, Values
     from raftdjango.ops.undo.store import Item, Store
     from raftdjango.ops.undo.undone import EffectiveWrites
-    from raftdjango.sql.schema import TableDefinition
 
     Outgoing = tuple[Reference, tuple[str, ...]]
     """A reference, and its child's columns as the table spells them."""

@@ -12,7 +12,7 @@ import re
 from django.contrib.auth.hashers import get_hashers
 from django.utils.translation import gettext, ngettext
 
-from raftdjango.sql.raw_text import RawText
+from raftdjango.formats.sql.raw_text import RawText
 
 LONG_CHANGE_S = 10
 """The duration from which a preview points out that a change has several commits."""

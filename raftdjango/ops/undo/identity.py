@@ -12,22 +12,22 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.functional import cached_property
 
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import fold_case, unique_indexes
 from raftdjango.ops.undo.rows import Action, Reason, RowId
 from raftdjango.ops.undo.writes import Kind, equal_sql, placeholders
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fold_case, unique_indexes
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterable, Iterator, Sequence
 
+    from raftdjango.formats.sql.schema import TableDefinition
     from raftdjango.ops.history.changes import ChangeId
     from raftdjango.ops.undo.references import Reference
     from raftdjango.ops.undo.rows import Key, Values
     from raftdjango.ops.undo.store import Item, Store
     from raftdjango.ops.undo.undone import EffectiveWrites
     from raftdjango.ops.undo.writes import Write
-    from raftdjango.sql.schema import TableDefinition
 
 
 class Problem(NamedTuple):

@@ -17,14 +17,15 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.applier import open_database
-from raftdjango.applier.database import OPEN_TIMEOUT_S
-from raftdjango.archive import ArchiveError
-from raftdjango.entries import Restore, Statement, Update, WriteSet
-from raftdjango.entries.origins import read_origin
-from raftdjango.entries.packed import has_operation
-from raftdjango.fileio.modes import create_private
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.archive import ArchiveError
+from raftdjango.formats.entries import Restore, Statement, Update, WriteSet
+from raftdjango.formats.entries.origins import read_origin
+from raftdjango.formats.entries.packed import has_operation
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.raw_text import decode_text
+from raftdjango.formats.sql.schema import fold_case, names, read_table
+from raftdjango.node.applier import open_database
+from raftdjango.node.applier.database import OPEN_TIMEOUT_S
 from raftdjango.ops.backups.replay import Replay, ReplayFailed, batches, replay_to
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.changes import ChangeId
@@ -39,23 +40,22 @@ from raftdjango.ops.undo.commits import (
     statement_effects,
 )
 from raftdjango.ops.undo.writes import PREFIX, WriteLog, equal_sql, is_same
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.raw_text import decode_text
-from raftdjango.sql.schema import fold_case, names, read_table
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files.modes import create_private
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
     from pathlib import Path
 
-    from raftdjango.archive import Timeline
-    from raftdjango.entries import Command
-    from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.formats.archive import Timeline
+    from raftdjango.formats.entries import Command
+    from raftdjango.formats.entries.feed import FeedEntry
+    from raftdjango.formats.sql.schema import TableDefinition
     from raftdjango.ops.undo.commits import Undo
     from raftdjango.ops.undo.rows import Key, Values
     from raftdjango.ops.undo.scope import Scope
-    from raftdjango.sql.schema import TableDefinition
+    from raftdjango.utils.files.progress import ProgressCallback
 
     Decoded = tuple[FeedEntry, Command | None]
     StepProgress = Callable[[str], ProgressCallback]

@@ -16,10 +16,10 @@ from __future__ import annotations
 from itertools import groupby
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.entries.origins import ALL_COLUMNS
+from raftdjango.formats.entries.origins import ALL_COLUMNS
+from raftdjango.formats.sql.schema import fold_case
 from raftdjango.ops.undo.rows import Action, Reason
 from raftdjango.ops.undo.writes import Kind, is_same
-from raftdjango.sql.schema import fold_case
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.utils.translation import gettext
 
+from raftdjango.formats.sql.schema import fold_case
 from raftdjango.ops.missing_rows.files import format_names
 from raftdjango.ops.undo.references import file_fields
 from raftdjango.ops.undo.writing import project_triggers, written_tables
-from raftdjango.sql.schema import fold_case
 from raftdjango.storage.backend import bucket_of
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
+from raftdjango.formats.sql.quoting import quote
 from raftdjango.ops.undo.rows import Conflict, Reason, RowId
-from raftdjango.sql.quoting import quote
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 from django.utils.translation import gettext
 
-from raftdjango.fileio.progress import no_progress
+from raftdjango.formats.sql.schema import fold_case, unique_indexes
+from raftdjango.formats.system_tables.changes import ALL_TABLES
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.errors import OperationAborted
@@ -41,20 +42,19 @@ from raftdjango.ops.undo.selection import Selection
 from raftdjango.ops.undo.store import Store
 from raftdjango.ops.undo.trial import Trial
 from raftdjango.ops.undo.undone import EffectiveWrites
-from raftdjango.sql.schema import fold_case, unique_indexes
 from raftdjango.storage.tables import FILE_TABLE
-from raftdjango.system_tables.changes import ALL_TABLES
+from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.formats.entries.feed import FeedEntry
     from raftdjango.ops.history.changes import Change
     from raftdjango.ops.undo.applying import UndoResult
     from raftdjango.ops.undo.journal import StepProgress
     from raftdjango.ops.undo.rows import Conflict, Row
+    from raftdjango.utils.files.progress import ProgressCallback
 
 RETRACING_TRIALS_MAX = 20
 """The number of trials after which all rows that still block each other count as conflicts."""

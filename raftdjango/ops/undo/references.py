@@ -15,6 +15,7 @@ from django.db.models.base import ModelState
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import group_of, is_cache_only, is_shard, replicated_aliases
+from raftdjango.formats.sql.schema import fold_case
 from raftdjango.ops.missing_rows.links import (
     Link,
     LinkKind,
@@ -25,7 +26,6 @@ from raftdjango.ops.missing_rows.links import (
 )
 from raftdjango.ops.missing_rows.scratch_tables import ordinary_tables
 from raftdjango.shards.databases import is_sharded
-from raftdjango.sql.schema import fold_case
 from raftdjango.storage.backend import bucket_of
 from raftdjango.storage.tables import FILE_TABLE
 
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Collection, Iterator, Mapping
 
+    from raftdjango.formats.sql.schema import TableDefinition
     from raftdjango.ops.missing_rows.links import DeclaredLink
-    from raftdjango.sql.schema import TableDefinition
 
     Schemas = Mapping[str, Mapping[str, TableDefinition]]
 

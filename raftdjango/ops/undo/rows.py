@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from raftdjango.formats.sql.schema import TableDefinition
     from raftdjango.ops.history.changes import ChangeId
-    from raftdjango.sql.schema import TableDefinition
 
 Key = tuple[Any, ...]
 Values = dict[str, Any]

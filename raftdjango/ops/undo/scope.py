@@ -7,25 +7,25 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.archive.time_index import TimeIndex
-from raftdjango.entries import BlindInsert, Insert, InsertStaged, WriteSet
-from raftdjango.messages.advice import instruction
+from raftdjango.formats.archive.time_index import TimeIndex
+from raftdjango.formats.entries import BlindInsert, Insert, InsertStaged, WriteSet
+from raftdjango.formats.sql.schema import ROW_CHANGING_ACTIONS, fold_case, foreign_keys
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.changes import ChangeId
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.ops.missing_rows.trees import find_trees
 from raftdjango.ops.undo.commits import applied_command, row_tables, statement_effects
-from raftdjango.sql.schema import ROW_CHANGING_ACTIONS, fold_case, foreign_keys
+from raftdjango.utils.advice import instruction
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterator, Mapping, Sequence
 
-    from raftdjango.archive import Timeline
-    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.formats.archive import Timeline
+    from raftdjango.formats.entries.feed import FeedEntry
+    from raftdjango.formats.sql.schema import TableDefinition
     from raftdjango.ops.history.changes import Change
     from raftdjango.ops.undo.references import Reference
-    from raftdjango.sql.schema import TableDefinition
 
 
 class Scope:

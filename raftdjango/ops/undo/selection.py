@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.utils.translation import gettext
 
+from raftdjango.formats.sql.schema import fold_case
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.history.naming import TableNames
 from raftdjango.ops.undo.rows import Action
-from raftdjango.sql.schema import fold_case
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping

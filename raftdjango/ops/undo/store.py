@@ -11,8 +11,8 @@ import sqlite3
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.fileio.modes import create_private
 from raftdjango.ops.undo.rows import Action, Conflict, Counts, Reason, Row, RowId
+from raftdjango.utils.files.modes import create_private
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -15,20 +15,20 @@ from typing import TYPE_CHECKING, Any
 
 from django.utils.translation import gettext
 
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.schema import unique_indexes
 from raftdjango.ops.missing_rows.templates import write_command
 from raftdjango.ops.undo.page_urls import find_url_conflicts
 from raftdjango.ops.undo.rows import Action, Conflict, Reason, RowId
 from raftdjango.ops.undo.writes import equal_sql, placeholders
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import unique_indexes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from raftdjango.formats.sql.schema import TableDefinition
     from raftdjango.ops.undo.rows import Values
     from raftdjango.ops.undo.store import Item, Store
     from raftdjango.ops.undo.undone import EffectiveWrites
-    from raftdjango.sql.schema import TableDefinition
 
 _TEMPORARY_INTEGER_MAX = 2**31 - 1
 

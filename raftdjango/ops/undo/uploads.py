@@ -29,9 +29,9 @@ from raftdjango.transaction import atomic_retry
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.undo.plan import UndoPlan
     from raftdjango.ops.undo.rows import Row, Values
+    from raftdjango.utils.files.progress import ProgressCallback
 
     Chunk = tuple[str, int, bytes]
 

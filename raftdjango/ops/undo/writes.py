@@ -12,16 +12,16 @@ from functools import lru_cache, partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.raw_text import RawText
-from raftdjango.sql.schema import fold_case
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.raw_text import RawText
+from raftdjango.formats.sql.schema import fold_case
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Collection, Iterable, Iterator, Sequence
 
+    from raftdjango.formats.sql.schema import TableDefinition
     from raftdjango.ops.undo.rows import Key, Values
-    from raftdjango.sql.schema import TableDefinition
 
 PREFIX = "raft_undo"
 """The beginning of the names of the journal's tables, triggers and SQL functions."""

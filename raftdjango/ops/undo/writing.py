@@ -17,6 +17,7 @@ from django.db import IntegrityError, connections, transaction
 from django.utils.translation import gettext
 
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
+from raftdjango.formats.sql.schema import ROW_CHANGING_ACTIONS, fold_case, foreign_keys, objects
 from raftdjango.ops.missing_rows.templates import (
     column_terms,
     execute_many,
@@ -27,15 +28,14 @@ from raftdjango.ops.missing_rows.templates import (
 )
 from raftdjango.ops.missing_rows.writing import ROW_OVERHEAD_BYTES, VALUE_OVERHEAD_BYTES
 from raftdjango.ops.undo.rows import Action
-from raftdjango.sql.schema import ROW_CHANGING_ACTIONS, fold_case, foreign_keys, objects
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
+    from raftdjango.formats.sql.schema import SchemaObject, TableDefinition
     from raftdjango.ops.undo.rows import Counts, Step
-    from raftdjango.sql.schema import SchemaObject, TableDefinition
 
 BATCH_ROWS_MAX = 100_000
 """Number of rows after which a transaction ends if it can, because it blocks other writers."""

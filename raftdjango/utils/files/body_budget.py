@@ -17,8 +17,13 @@ from contextvars import ContextVar
 from ipaddress import ip_network
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.fileio.forks import PerProcess
-from raftdjango.fileio.temporary import CHECK_INTERVAL_BYTES, DiskFull, SpooledBody, spare_bytes
+from raftdjango.utils.files.temporary import (
+    CHECK_INTERVAL_BYTES,
+    DiskFull,
+    SpooledBody,
+    spare_bytes,
+)
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -20,8 +20,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.modes import PRIVATE_MODE
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.modes import PRIVATE_MODE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -18,12 +18,12 @@ from django.conf import settings
 from django.core.files import File
 from django.core.files.storage import FileSystemStorage, storages
 
-from raftdjango.fileio import durable, unsynced
-from raftdjango.fileio.progress import no_progress
-from raftdjango.fileio.s3_checksums import explaining_checksum_errors, omit_optional_checksums
-from raftdjango.fileio.s3_memory import share_api_descriptions
-from raftdjango.fileio.space import FULL_ERRNOS
-from raftdjango.fileio.temporary import (
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.files.progress import no_progress
+from raftdjango.utils.files.s3_checksums import explaining_checksum_errors, omit_optional_checksums
+from raftdjango.utils.files.s3_memory import share_api_descriptions
+from raftdjango.utils.files.space import FULL_ERRNOS
+from raftdjango.utils.files.temporary import (
     DiskFull,
     check_space,
     redirecting_libraries,
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from django.core.files.storage import Storage
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 Names = list[str]
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from raftdjango.fileio.unix import IS_UNIX
+from raftdjango.utils.files.unix import IS_UNIX
 
 if IS_UNIX:  # Windows has no `resource` module.
     import resource

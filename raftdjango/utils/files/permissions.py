@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from raftdjango.fileio.unix import IS_UNIX
+from raftdjango.utils.files.unix import IS_UNIX
 
 SAME_USER_ADVICE = "Run the raftnode and all application processes as the same user."
 

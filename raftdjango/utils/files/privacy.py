@@ -19,14 +19,14 @@ from django.core.files.storage import FileSystemStorage
 from django.utils.module_loading import import_string
 from django.utils.translation import gettext
 
-from raftdjango.fileio.locations import LocationError, get_storage, is_alias, open_location
+from raftdjango.utils.files.locations import LocationError, get_storage, is_alias, open_location
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from django.core.files.storage import Storage
 
-    from raftdjango.fileio.locations import Location
+    from raftdjango.utils.files.locations import Location
 
 PUBLIC_STORAGES = ("default", "staticfiles")
 """Aliases of the storages whose files are served to the site's visitors."""

@@ -14,8 +14,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio import temporary, unsynced
-from raftdjango.fileio.unix import IS_UNIX, lock_file
+from raftdjango.utils.files import temporary, unsynced
+from raftdjango.utils.files.unix import IS_UNIX, lock_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

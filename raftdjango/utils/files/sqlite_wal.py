@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio import unsynced
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
     import sqlite3

@@ -23,14 +23,14 @@ from typing import IO, TYPE_CHECKING, Any
 
 from django.conf import settings
 
-from raftdjango.fileio.forks import PerProcess
-from raftdjango.fileio.space import describe_shortage
-from raftdjango.machine.memory import available_memory
+from raftdjango.utils.files.space import describe_shortage
+from raftdjango.utils.forks import PerProcess
+from raftdjango.utils.memory import available_memory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 DIRECTORY_VARIABLES = ("TMPDIR", "TEMP", "TMP")
 RESERVED_BYTES = 128 * 1024 * 1024

@@ -6,13 +6,13 @@ import hashlib
 import os
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio import durable, unsynced
-from raftdjango.fileio.durable import SYNC_BYTES
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.files.durable import SYNC_BYTES
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.utils.files.progress import ProgressCallback
 
 CHUNK_BYTES = 1024 * 1024
 CHUNKS_IN_FLIGHT_MAX = 4

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import IO, TYPE_CHECKING, Literal
 
-from raftdjango.fileio.modes import PRIVATE_MODE
+from raftdjango.utils.files.modes import PRIVATE_MODE
 
 if TYPE_CHECKING:
     from pathlib import Path

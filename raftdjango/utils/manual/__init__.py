@@ -8,7 +8,7 @@ A topic is a problem's code, a page such as `guides/backups`, or a section such 
 `guides/backups/daily-backups`. Nothing in this package needs Django's settings.
 """
 
-from raftdjango.messages.advice import help_program
+from raftdjango.utils.advice import help_program
 
 TROUBLESHOOTING = "troubleshooting"
 """The page that has an entry for each problem's code."""

@@ -5,13 +5,13 @@ Their only source is `docs/`. `setup.py` copies them into the package when it bu
 
 from pathlib import Path
 
-PACKAGED_DIRECTORY = "raftdjango/manual/docs"
+PACKAGED_DIRECTORY = "raftdjango/utils/manual/docs"
 """The location of the pages in a wheel."""
 
 
 def page_files() -> dict[str, Path]:
     """Return the file of each page by the page's name, such as `guides/backups`."""
-    root = Path(__file__).parents[2]
+    root = Path(__file__).parents[3]
     directory = root / PACKAGED_DIRECTORY
     if directory.is_dir():
         return _pages_in(directory)

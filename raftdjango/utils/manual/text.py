@@ -11,7 +11,7 @@ import re
 import shutil
 import textwrap
 
-from raftdjango.manual import help_command
+from raftdjango.utils.manual import help_command
 
 WIDTH_MIN = 40
 WIDTH_MAX = 100

@@ -6,9 +6,9 @@ import difflib
 import re
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.manual import TROUBLESHOOTING, help_command
-from raftdjango.manual.pages import page_files
-from raftdjango.manual.text import format_markdown, wrap
+from raftdjango.utils.manual import TROUBLESHOOTING, help_command
+from raftdjango.utils.manual.pages import page_files
+from raftdjango.utils.manual.text import format_markdown, wrap
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -82,6 +82,6 @@ TESTED_ELSEWHERE = {
     38: "raftcore/state/test_writes.py::test_after_a_restart_nothing_is_applied_before_a_leader_says_it_is_committed",
     49: "raftcore/state/test_log.py::test_the_last_membership_in_the_log_is_in_force_from_its_append",
     64: "raftdjango/node/test_cluster.py::test_a_proposal_repeated_under_its_id_is_written_once",
-    67: "raftdjango/applier/test_statements.py::test_nondeterministic_statements_give_the_same_rows_on_two_nodes",
+    67: "raftdjango/node/applier/test_statements.py::test_nondeterministic_statements_give_the_same_rows_on_two_nodes",
 }
 """Maps a mistake's number to the test that detects it."""

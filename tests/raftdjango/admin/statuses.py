@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftdjango.formats.wire.status import MemberState, unreported_row
 from raftdjango.node.status.summary import summarize
-from raftdjango.wire.status import MemberState, unreported_row
 from tests.support.fake_status import LEADER_STATUS
 
 VERSIONS = {"raftdjango": "0.1.0", "Django": "5.2.1", "Python": "3.11.2", "SQLite": "3.40.1"}

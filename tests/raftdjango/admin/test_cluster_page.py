@@ -23,8 +23,8 @@ from django.urls import path, re_path
 
 from raftdjango.admin import diagram, log
 from raftdjango.admin.actions import OPERATIONS
+from raftdjango.backends.node_client.consistency_scopes import active_scope
 from raftdjango.cli.operation import AdminResult
-from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.conf import get_settings
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain

@@ -9,12 +9,12 @@ from unittest import mock
 import pytest
 from django.core.management import CommandError
 
-from raftdjango.api.metrics import exposition
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.wire.tree_pb2 import Branch
 from raftdjango.node.replica.tree.branches import LISTED_MAX, add_branches, describe_tree
 from raftdjango.node.status.summary import replica_health
+from raftdjango.ops.api.metrics import exposition
 from raftdjango.ops.health.replicas import with_cluster_status
-from raftdjango.wire.tree_pb2 import Branch
 from tests.raftdjango.admin.cluster_page import OperatorTestCase, text_of
 from tests.raftdjango.admin.statuses import status
 from tests.raftdjango.management.commands.calling import raftctl

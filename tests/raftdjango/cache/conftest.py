@@ -2,7 +2,7 @@ import pytest
 from django.core.cache import caches
 
 from raftdjango.cache import tables
-from raftdjango.system_tables.cache import CACHE_TABLES, SCHEMA
+from raftdjango.formats.system_tables.cache import CACHE_TABLES, SCHEMA
 from tests.support.flushing import create_tables, drop_tables
 
 BACKEND = "raftdjango.cache.ReplicatedCache"

@@ -4,7 +4,7 @@ import pytest
 from django.core.cache import caches
 from django.core.management import call_command
 
-from raftdjango.system_tables.cache import CACHE_TABLES, SCHEMA
+from raftdjango.formats.system_tables.cache import CACHE_TABLES, SCHEMA
 from tests.support.flushing import create_tables, drop_tables
 
 CACHES = {

@@ -14,10 +14,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import connections, transaction
 
+from raftdjango.backends.node_client.own_writes import recording
 from raftdjango.cache import ReplicatedCache, ValueTooLarge
 from raftdjango.cache.failures import FailurePolicy
 from raftdjango.cache.tables import CacheWriter
-from raftdjango.client.own_writes import recording
 from raftdjango.consistency import at_least
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.testing.faults import conflict, inject, unavailable, uncertain

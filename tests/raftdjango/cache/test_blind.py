@@ -11,9 +11,9 @@ from django.db import connections
 from raftdjango.cache.blind import EXPIRED_ROWS_MIN, entry_operations
 from raftdjango.cache.database import CacheDatabase
 from raftdjango.cache.options import Options
-from raftdjango.system_tables.cache import SCHEMA
-from tests.raftdjango.applier.replica import Replica
+from raftdjango.formats.system_tables.cache import SCHEMA
 from tests.raftdjango.cache.tables import PAGE, query, store_pages, used_bytes
+from tests.raftdjango.node.applier.replica import Replica
 from tests.support.backend.helpers import elsewhere
 
 pytestmark = [

@@ -14,8 +14,8 @@ from django.http import HttpResponse
 from django.template import Context, Template
 from django.views.decorators.cache import cache_page
 
+from raftdjango.backends.node_client import event_loops
 from raftdjango.cache import event_loop
-from raftdjango.client import event_loops
 from raftdjango.consistency import at_least, last_write
 from raftdjango.exceptions import ClusterUnavailable
 from tests.raftdjango.cache.event_loop import on_a_loop

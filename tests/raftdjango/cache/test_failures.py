@@ -16,8 +16,8 @@ from raftdjango.cache import ReplicatedCache, failures
 from raftdjango.cache.options import ENTRY_BYTES_MAX
 from raftdjango.consistency import local
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
-from raftdjango.machine import transaction_memory
 from raftdjango.testing.faults import failed_wait, inject, unavailable, uncertain
+from raftdjango.utils import transaction_memory
 from tests.raftdjango.cache.either_cache import either_cache
 from tests.support.backend.helpers import elsewhere
 

@@ -18,9 +18,9 @@ from django.db import connections, transaction
 from django.http import HttpResponse
 from django.views.decorators.cache import cache_page
 
+from raftdjango.backends.node_client import work
 from raftdjango.backends.sqlite3 import read_waits
 from raftdjango.cache import ReplicatedCache, database, dropped_values, refills, restores
-from raftdjango.client import work
 from raftdjango.consistency import bounded, linearizable, local
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction import positions

@@ -11,8 +11,9 @@ from django.db import connections
 from raftdjango.cache.database import CacheDatabase
 from raftdjango.cache.options import parse_options
 from raftdjango.cli.text.restore import SourcePrinter
-from raftdjango.entries import WriteSet, decode_command
-from raftdjango.fileio.progress import no_progress
+from raftdjango.formats.entries import WriteSet, decode_command
+from raftdjango.formats.system_tables.cache import SCHEMA
+from raftdjango.formats.system_tables.transient import existing_transient_tables
 from raftdjango.node.archiving import other_timelines
 from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.ops.adoption.adopt import prepare_file
@@ -25,8 +26,7 @@ from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.timelines import local_cluster
 from raftdjango.ops.timelines.resolver import Scope
-from raftdjango.system_tables.cache import SCHEMA
-from raftdjango.system_tables.transient import existing_transient_tables
+from raftdjango.utils.files.progress import no_progress
 from tests.raftdjango.ops.archives import at
 from tests.raftdjango.ops.timelines.archived_sites import ALIASES, restored, site
 from tests.support.archive.writing import ArchivedDatabase

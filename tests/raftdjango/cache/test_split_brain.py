@@ -3,8 +3,8 @@
 import sqlite3
 from contextlib import closing
 
+from raftdjango.formats.system_tables.cache import SCHEMA
 from raftdjango.node.guards.precedence import count_rows
-from raftdjango.system_tables.cache import SCHEMA
 
 
 def test_cache_entries_do_not_count_as_project_rows(tmp_path):

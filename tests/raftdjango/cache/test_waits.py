@@ -6,8 +6,8 @@ import threading
 import pytest
 from django.db import connection, transaction
 
+from raftdjango.backends.node_client import outages, work
 from raftdjango.cache import event_loop, known_outages, redis_methods
-from raftdjango.client import outages, work
 from raftdjango.consistency import local
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.testing.cluster import InProcessClient

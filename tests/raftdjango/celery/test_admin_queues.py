@@ -14,10 +14,10 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from raftdjango.api.metrics import render_queues
 from raftdjango.celery import admin
 from raftdjango.celery.broker import cancelling
 from raftdjango.celery.models import QueuedTask
+from raftdjango.ops.api.metrics import render_queues
 from raftdjango.ops.health.queues import Queue, count_queues, queues_by_group
 from tests.support.harness.prometheus import samples
 

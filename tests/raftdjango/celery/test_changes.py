@@ -22,7 +22,7 @@ from raftdjango.celery.subscribing import SubscriptionMaintainer, subscribe_afte
 from raftdjango.consistency import last_write
 from raftdjango.events.sources import RENEWAL_INTERVAL_MS, ChangeSource
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.system_tables.schema import AppliedState
+from raftdjango.formats.system_tables.schema import AppliedState
 from raftdjango.testing.cluster import InProcessClient
 from tests.raftdjango.celery.fake_broker import Sent
 from tests.support.backend import watched
@@ -223,8 +223,8 @@ class TestOnChange(Listening, TransactionTestCase):
         assert (self.got[1], self.sent.ids[1]) == (self.got[0], self.sent.ids[0])
 
     def test_task_gets_a_reset_after_its_subscription_expired(self) -> None:
-        self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_INTERVAL_ENTRIES", 1))
-        with patch("raftdjango.applier.subscriptions.LEASE_MS", -1):
+        self.enterContext(patch("raftdjango.node.applier.state_machine.PRUNE_INTERVAL_ENTRIES", 1))
+        with patch("raftdjango.node.applier.subscriptions.LEASE_MS", -1):
             self.listen(Tag)
         Tag.objects.create(slug="missed")
         with self.assertLogs(LOGGER) as logs:
@@ -234,7 +234,7 @@ class TestOnChange(Listening, TransactionTestCase):
         assert [(change["action"], change["pk"]) for change in self.got] == [("reset", None)]
 
     def test_schedulers_renew_old_subscriptions_only(self) -> None:
-        with patch("raftdjango.applier.subscriptions.LEASE_MS", 60_000):
+        with patch("raftdjango.node.applier.subscriptions.LEASE_MS", 60_000):
             self.listen(Tag)
         indexes = [ChangeSource(Tag).state().applied_index]
         for _ in range(2):

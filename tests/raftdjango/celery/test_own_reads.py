@@ -14,7 +14,7 @@ from raftdjango.celery.broker import notices
 from raftdjango.celery.broker.worker import WorkerProcessState
 from raftdjango.celery.models import QueuedTask
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.patches.messages import mark_tasks_and_messages
+from raftdjango.integration.patches.messages import mark_tasks_and_messages
 from tests.raftdjango.celery.broker.messages import echo
 from tests.support.backend.consistency_support import balance, clock, node
 
@@ -31,7 +31,7 @@ def _result_backend(app):
 def run(app, monkeypatch):
     """Return a function that runs the task `echo` as a worker does."""
     monkeypatch.setattr(WorkerProcessState, "is_worker", True)
-    monkeypatch.setattr("raftdjango.patches.messages._may_use_channels", lambda: False)
+    monkeypatch.setattr("raftdjango.integration.patches.messages._may_use_channels", lambda: False)
     mark_tasks_and_messages()
     trace = build_tracer("echo", app.tasks["echo"], app=app)
 

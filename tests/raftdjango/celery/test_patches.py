@@ -24,7 +24,7 @@ from raftdjango.celery import patches
 from raftdjango.celery.checks import check_celery
 from raftdjango.celery.patches import FEATURES, NEWEST_TESTED
 from tests import ROOT
-from tests.raftdjango.patches.product_source import (
+from tests.raftdjango.integration.patches.product_source import (
     PRODUCT,
     importable_files,
     is_self,

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.extended
 APP = """
 import gc, json, os, sys
 from celery import Celery, signals
-from raftdjango.machine import sizing
+from raftdjango.utils import sizing
 
 sizing.memory.total_memory = lambda: 2**40
 sizing._usable_cores = lambda: 13

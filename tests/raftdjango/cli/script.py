@@ -13,7 +13,7 @@ from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.context import Invocation
 from raftdjango.cli.main import main
 from raftdjango.cli.parser import Parser
-from raftdjango.messages.advice import SITE_OPTION_VARIABLE
+from raftdjango.utils.advice import SITE_OPTION_VARIABLE
 
 
 class Result(NamedTuple):

@@ -13,8 +13,8 @@ from django.core.management import call_command
 from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.context import Context
 from raftdjango.cli.parser import Parser, split_target
+from raftdjango.formats.wire import relay
 from raftdjango.ops.errors import UsageError
-from raftdjango.wire import relay
 from tests.raftdjango.cli.script import parse, start_locally
 
 # `manage --local` starts the management command itself.
@@ -61,7 +61,7 @@ def sent(name, words):
     """Return the arguments of `raftctl` that the developer's computer sends by default."""
     context = Context(COMMANDS[name].load(), parse(name, *words), mock.Mock())
     context.session = mock.Mock()
-    with mock.patch("raftdjango.hosting.raftsite.relay.run_raftctl") as run:
+    with mock.patch("raftdjango.hosting.over_ssh.relay.run_raftctl") as run:
         context.send(mock.Mock())
     return run.call_args.args[2]
 

@@ -13,8 +13,8 @@ from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.command import Origin
 from raftdjango.cli.commands.secrets import Secrets
 from raftdjango.cli.commands.systemd import Systemd
-from raftdjango.messages import advice
 from raftdjango.ops.errors import UsageError
+from raftdjango.utils import advice
 from tests.raftdjango.cli.script import parse, start_locally
 
 

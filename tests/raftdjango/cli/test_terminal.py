@@ -12,10 +12,10 @@ from unittest import mock
 import pytest
 from django.core.management.base import BaseCommand
 
-from raftdjango.fileio.progress import no_progress
-from raftdjango.management import progress_line
-from raftdjango.management import terminal as module
+from raftdjango.cli import progress_line
+from raftdjango.cli import terminal as module
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files.progress import no_progress
 from tests.support.waiting import wait_until
 
 

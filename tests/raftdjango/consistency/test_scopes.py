@@ -11,8 +11,8 @@ from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
-from raftdjango.client.consistency_levels import parse_level
-from raftdjango.client.consistency_scopes import active_scope
+from raftdjango.backends.node_client.consistency_levels import parse_level
+from raftdjango.backends.node_client.consistency_scopes import active_scope
 from raftdjango.consistency import at_least, bounded, last_write, linearizable, local
 from tests.support.backend.models import Tag
 

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 from django.db import connection, connections
 
-from raftdjango.client.wakeups import WakeupConnection
+from raftdjango.backends.node_client.wakeups import WakeupConnection
 from raftdjango.events import wakeups
 from raftdjango.events.polling import TablePoller
 from raftdjango.events.wakeups import on_table_change

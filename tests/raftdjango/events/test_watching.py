@@ -236,11 +236,11 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
                 assert next(tags).pk == "a"
 
     def test_watcher_behind_the_retention_period_gets_changes_lost(self) -> None:
-        self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_INTERVAL_ENTRIES", 1))
+        self.enterContext(patch("raftdjango.node.applier.state_machine.PRUNE_INTERVAL_ENTRIES", 1))
         slow, quick = watch(Tag, timeout=0), watch(Tag, timeout=0)
         Tag.objects.create(slug="a")
         assert summarize(quick) == [("insert", "a")]
-        with patch("raftdjango.applier.subscriptions.RETENTION_MS", 0):
+        with patch("raftdjango.node.applier.subscriptions.RETENTION_MS", 0):
             Account.objects.create(name="ten minutes later")
         Tag.objects.create(slug="b")
         assert summarize(quick) == [("insert", "b")]

@@ -5,10 +5,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftdjango.fileio.locations import LocationError
 from raftdjango.hosting import earlier_site
 from raftdjango.hosting.deploy.cluster import ARCHIVE_HAS_THE_SITE
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files.locations import LocationError
 
 pytestmark = pytest.mark.extended
 
@@ -52,6 +52,6 @@ def test_a_deployed_site_is_restored_from_the_operators_computer(site, monkeypat
     monkeypatch.setattr(earlier_site, "_archive_has_site", lambda: True)
     with pytest.raises(OperationAborted, match="raftctl restore latest"):
         earlier_site.check_is_restored()
-    monkeypatch.setattr("raftdjango.messages.advice.is_deployed_machine", lambda: True)
+    monkeypatch.setattr("raftdjango.utils.advice.is_deployed_machine", lambda: True)
     with pytest.raises(OperationAborted, match=r"'raftdjango restore --site \S+ latest'"):
         earlier_site.check_is_restored()

@@ -31,7 +31,7 @@ import pytest
 from django.db import connections, transaction
 from django.test import Client
 from raftdjango import conf, consistency
-from raftdjango.client.socket import SocketClient
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.exceptions import NotReplicable
 from tests.support.waiting import wait_until
 from tests.system.init.checkout import stop_raftnode
@@ -85,9 +85,9 @@ def get(view):
 # A request waits once for both aliases. It never waits on a cluster's only member.
 with (
     mock.patch("raftdjango.backends.sqlite3.read_waits.ReadWaiter._is_exempt", return_value=False),
-    mock.patch("raftdjango.client.early_proofs.EarlyProofs._ask"),
-    mock.patch("raftdjango.client.work.wait_again"),
-    mock.patch("raftdjango.client.work.before_statement"),  # A busy machine can block the view.
+    mock.patch("raftdjango.backends.node_client.early_proofs.EarlyProofs._ask"),
+    mock.patch("raftdjango.backends.node_client.work.wait_again"),
+    mock.patch("raftdjango.backends.node_client.work.before_statement"),  # A busy machine can block the view.
 ):
     for view, expected in [
         (notes.count, 1),

@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.fileio.ignore_rules import (
+from raftdjango.hosting.deploy.used_files import Use
+from raftdjango.init.dockerignore import GitBlock, Needs
+from raftdjango.init.repository import Repository
+from raftdjango.init.text import Edit
+from raftdjango.utils.files.ignore_rules import (
     docker_excludes,
     old_docker_excludes,
     parse_docker,
     walk_as_git,
 )
-from raftdjango.hosting.deploy.used_files import Use
-from raftdjango.init.dockerignore import GitBlock, Needs
-from raftdjango.init.repository import Repository
-from raftdjango.init.text import Edit
 from tests.raftdjango.init.ignore_cases import create_random_project, git, kept_by_git, write
 
 pytestmark = pytest.mark.needs("git")

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.fileio.ignore_rules import docker_excludes, parse_docker
 from raftdjango.init import command
+from raftdjango.utils.files.ignore_rules import docker_excludes, parse_docker
 from tests.raftdjango.cli.script import parse
 from tests.support.waiting import TIMEOUT_S
 

@@ -13,10 +13,10 @@ from django.core.management import CommandError, call_command
 from django.db import connection, migrations, transaction
 from django.test import TransactionTestCase
 
-from raftdjango.entries import MigrationLock, WriteSet, decode_command
 from raftdjango.exceptions import MigrationLockLost
-from raftdjango.management import migration_lease
-from raftdjango.management.migration_lease import MigrationLease
+from raftdjango.formats.entries import MigrationLock, WriteSet, decode_command
+from raftdjango.integration import migration_lease
+from raftdjango.integration.migration_lease import MigrationLease
 from tests.raftdjango.management.unapplied import sessions_unapplied
 from tests.support.backend.helpers import elsewhere, raw
 from tests.support.backend.models import Account, Booking

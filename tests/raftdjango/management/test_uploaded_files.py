@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from django.core.management import CommandError, call_command
 
-from raftdjango.checks.storages import BACKEND
+from raftdjango.integration.checks.storages import BACKEND
 
 
 class OnlyMessagesRouter:

@@ -13,13 +13,13 @@ from unittest import mock
 import pytest
 from django.test import AsyncClient, Client, RequestFactory
 
-from raftdjango.client import kept_connections, outages, peer_probes, pool
-from raftdjango.client import socket as socket_client
-from raftdjango.client.socket import SocketClient
-from raftdjango.data_dir import boot_marker
-from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.data_dir.divergence_marker import DivergenceMarker, write_marker
+from raftdjango.backends.node_client import kept_connections, outages, peer_probes, pool
+from raftdjango.backends.node_client import socket as socket_client
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.data_dir import boot_marker
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.formats.data_dir.divergence_marker import DivergenceMarker, write_marker
 from raftdjango.middleware import HealthCheckMiddleware, health, shared_result
 from tests import ROOT
 from tests.support.node.nodes import GROUP
@@ -98,7 +98,7 @@ def test_both_checks_share_one_recent_status(monkeypatch):
 
 def test_a_draining_raftnode_sends_visitors_to_another_machine(nodes):
     assert check() == OK
-    with mock.patch("raftdjango.write_lock.drain.Drain.is_active", return_value=True):
+    with mock.patch("raftdjango.node.write_lock.drain.Drain.is_active", return_value=True):
         assert check() == NOT_READY
 
 

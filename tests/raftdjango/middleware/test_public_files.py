@@ -8,8 +8,8 @@ from django.http import HttpResponse
 from django.test import AsyncClient
 from django.urls import re_path
 
-from raftdjango.checks import check_public_files
 from raftdjango.consistency import local
+from raftdjango.integration.checks import check_public_files
 from raftdjango.testing.faults import failed_wait, inject
 from tests.raftdjango.storage.conftest import file_tables
 

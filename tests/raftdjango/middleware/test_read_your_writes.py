@@ -15,7 +15,7 @@ from django.db import connection
 from django.http import HttpRequest, HttpResponse
 from django.test import AsyncRequestFactory, RequestFactory, override_settings
 
-from raftdjango.client.own_writes import recording
+from raftdjango.backends.node_client.own_writes import recording
 from raftdjango.consistency import last_write
 from raftdjango.middleware import ReadYourWritesMiddleware
 from raftdjango.middleware.read_your_writes import SALT

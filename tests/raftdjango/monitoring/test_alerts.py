@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.api.metrics import CERTIFICATE, METRICS, QUEUES, SITE
 from raftdjango.conf import get_settings
 from raftdjango.node.link.http.tls import EXPIRY_WARNING_PERIOD
 from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES
+from raftdjango.ops.api.metrics import CERTIFICATE, METRICS, QUEUES, SITE
 from raftdjango.ops.health.backup_age import BACKUP_AGE_MAX_S
 from tests.support.harness import ROOT
 from tests.support.harness.prometheus import MONITORING, alerts, dashboard_queries, promtool

@@ -18,9 +18,9 @@ from unittest import mock
 import pytest
 from django.db import OperationalError
 
-from raftdjango.applier import EnvironmentFault
-from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.entries import Compare, Restore
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.formats.entries import Compare, Restore
+from raftdjango.node.applier import EnvironmentFault
 from raftdjango.node.database import corruption
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.errors import StartupError
@@ -63,7 +63,7 @@ ELSEWHERE = (
     "tests.raftdjango.node.database.test_syncing",
     "tests.raftdjango.node.members.test_removal",
     "tests.raftdjango.node.raft.test_faults",
-    "tests.raftdjango.write_lock.test_slow_machines",
+    "tests.raftdjango.node.write_lock.test_slow_machines",
 )
 """The other modules with a test that `carries_out` advice."""
 NOT_SHOWN = {
@@ -341,7 +341,10 @@ def a_copy_of_a_disk_is_started(cluster, patch):
 @case(ProblemKind.OLD_WORKER)
 def a_worker_of_an_old_release_asks_for_the_lock(cluster, patch):
     """`tests/system/cluster/test_upgrades.py` tests this with processes of real old releases."""
-    with mock.patch("raftdjango.client.socket.__version__", ""), pytest.raises(OperationalError):
+    with (
+        mock.patch("raftdjango.backends.node_client.socket.__version__", ""),
+        pytest.raises(OperationalError),
+    ):
         lock(old := cluster.client("n2"), b"old")
     yield "n2", "Restart all application processes"
     old.close()

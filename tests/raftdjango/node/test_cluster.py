@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftcore.protocol import batching
-from raftdjango.entries import ApplyResultKind, decode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
-from raftdjango.wire.commit_token import CommitToken
+from raftdjango.formats.entries import ApplyResultKind, decode_command
+from raftdjango.formats.wire.commit_token import CommitToken
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, Writer, command, insert, member, write
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until

@@ -9,13 +9,13 @@ import pytest
 
 from raftcore.storage import MemoryLog
 from raftcore.types import Entry, EntryKind
-from raftdjango.data_dir.identity import Identity
+from raftdjango.formats.data_dir.identity import Identity
+from raftdjango.formats.system_tables.schema import AppliedState
 from raftdjango.node.errors import StartupError
 from raftdjango.node.startup_checks import (
     check_applied_state,
     check_database_file,
 )
-from raftdjango.system_tables.schema import AppliedState
 
 CLUSTER = b"c" * 16
 

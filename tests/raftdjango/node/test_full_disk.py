@@ -14,9 +14,9 @@ from unittest import mock
 import pytest
 
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.fileio import space as free_space
 from raftdjango.node.limits import ABSENCE_TIMEOUT_MS
 from raftdjango.node.raft import full_disk
+from raftdjango.utils.files import space as free_space
 from tests.raftdjango.node.raft.stuck import entries as stuck
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, write
 from tests.support.node.notes import ENOUGH, Notes, await_compaction, await_reason

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.client.local_database import connect_read_only, has_project_tables
+from raftdjango.backends.node_client.local_database import connect_read_only, has_project_tables
 from raftdjango.node.errors import StartupError
 from tests.support.node.notes import form_with_notes
 from tests.support.simulated_nodes.cluster import Cluster

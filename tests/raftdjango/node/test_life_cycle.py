@@ -9,8 +9,8 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.entries import Compare
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.formats.entries import Compare
 from raftdjango.node.database.local import LocalDatabase
 from raftdjango.node.link.calls import Resync
 from tests.raftdjango.node.members.resyncing import await_copy, hold_copy

@@ -8,8 +8,8 @@ import logging
 import pytest
 
 from raftcore.messages import Heartbeat
-from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.entries import Compare
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.formats.entries import Compare
 from raftdjango.node import errors
 from raftdjango.node.database import corruption, integrity_check
 from raftdjango.node.link.calls import GetDigests

@@ -10,14 +10,14 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango import __version__
-from raftdjango.client.socket import PROTOCOL_VERSION
-from raftdjango.client.stream import ConnectionLost
-from raftdjango.client.wakeups import WakeupConnection
-from raftdjango.entries import BlindDelete, Restore, WriteSet
+from raftdjango.backends.node_client.socket import PROTOCOL_VERSION
+from raftdjango.backends.node_client.stream import ConnectionLost
+from raftdjango.backends.node_client.wakeups import WakeupConnection
+from raftdjango.formats.entries import BlindDelete, Restore, WriteSet
+from raftdjango.formats.wire.application_pb2 import Hello, Request
 from raftdjango.node.limits import WAIT_NAMES_LENGTH_MAX, WAIT_TABLES_MAX
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.wakeups import Wakeups
-from raftdjango.wire.application_pb2 import Hello, Request
 from tests.raftdjango.node.members.resyncing import resync
 from tests.support.node.members import ask, change
 from tests.support.node.nodes import GROUP, NOTES, command, insert, make_table, run_sql, write

@@ -8,13 +8,13 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from raftdjango.applier.digests import project_tables
-from raftdjango.client.ids import machine_hash
-from raftdjango.entries import BlindInsert, Command, Operation, Restore, Table, WriteSet
-from raftdjango.entries.feed import FeedEntry
-from raftdjango.entries.origins import Origin
-from raftdjango.sql.quoting import quote
-from tests.raftdjango.applier.replica import sql
+from raftdjango.backends.node_client.ids import machine_hash
+from raftdjango.formats.entries import BlindInsert, Command, Operation, Restore, Table, WriteSet
+from raftdjango.formats.entries.feed import FeedEntry
+from raftdjango.formats.entries.origins import Origin
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.node.applier.digests import project_tables
+from tests.raftdjango.node.applier.replica import sql
 from tests.support.archive.writing import ArchivedDatabase
 
 ORDER = Table("shop_order", ("id", "total"), (0,))

@@ -6,8 +6,8 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-from raftdjango.applier import Applier, open_database
-from raftdjango.sql.quoting import quote
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.node.applier import Applier, open_database
 from tests.support.harness import disk_faults
 
 SCHEMA = """

@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from raftdjango.cli.commands.clone import Clone
-from raftdjango.data_dir.cluster_id import ORIGIN_BYTES
+from raftdjango.formats.data_dir.cluster_id import ORIGIN_BYTES
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import StartupError
 from raftdjango.ops import clone

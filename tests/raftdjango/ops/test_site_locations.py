@@ -7,13 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.archive import open_archive
 from raftdjango.conf import DEFAULT_URL
-from raftdjango.fileio.locations import LocationError
+from raftdjango.formats.archive import open_archive
 from raftdjango.ops import site_locations
 from raftdjango.ops.backups.manifest import TIME_FORMAT, short_id
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.site_locations import check_locations_are_own, find_occupants
+from raftdjango.utils.files.locations import LocationError
 from tests.support.archive.writing import START_MS, ArchivedDatabase
 
 PRODUCTION = b"p" * 16

@@ -7,8 +7,8 @@ import environ
 import pytest
 from django import conf
 
-from raftdjango.checks import check_aliases
 from raftdjango.conf import ENGINE, READ_ONLY_ENGINE
+from raftdjango.integration.checks import check_aliases
 from raftdjango.settings.aliases import Aliases, redirect
 from tests.raftdjango.settings.projects import SQLITE, configured, in_production, project
 

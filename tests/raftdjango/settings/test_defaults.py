@@ -3,9 +3,9 @@
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from raftdjango.checks.settings import check_deploy_settings, check_settings
 from raftdjango.conf import Settings
 from raftdjango.hosting.deploy.config import validated_deploy_settings
+from raftdjango.integration.checks.settings import check_deploy_settings, check_settings
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings.deploy import parse_deploy
 from tests.raftdjango.settings.projects import in_production, project

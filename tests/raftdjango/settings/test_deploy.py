@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 from django.core.checks import run_checks
 
-from raftdjango.checks import check_deploy_settings
-from raftdjango.fileio.body_budget import BodyBudget
+from raftdjango.integration.checks import check_deploy_settings
 from raftdjango.settings.deploy import DEFAULTS, RULES, parse_deploy
+from raftdjango.utils.files.body_budget import BodyBudget
 from raftdjango.web.full_disk import create_budget
 from raftdjango.web.visitors import Balancers
 from tests import ROOT
@@ -16,7 +16,7 @@ from tests import ROOT
 ACCESS_PATTERN = re.compile(r"""(?<!RAFTDJANGO\[)"DEPLOY"|\.RAFTDJANGO\[.DEPLOY|\(\)\.deploy\b""")
 """Matches code that names the key, but not text that mentions `RAFTDJANGO["DEPLOY"]`."""
 MAY_NAME_THE_KEY = {
-    "checks/validators.py": "reports a value that is not a dictionary",
+    "integration/checks/validators.py": "reports a value that is not a dictionary",
     "cli/sites.py": "looks for the key in the source of settings that are not loaded",
     "hosting/deploy/config.py": "has an example in a message",
     "hosting/fingerprint/settings.py": "omits the key from the fingerprint",

@@ -12,9 +12,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 from django.utils.module_loading import import_string
 
-from raftdjango.checks.production import check_email
-from raftdjango.fileio.privacy import exposure_reason
+from raftdjango.integration.checks.production import check_email
 from raftdjango.settings.missing_variables import REMOTE_SITE_OPTION
+from raftdjango.utils.files.privacy import exposure_reason
 from tests import ROOT
 from tests.raftdjango.settings.projects import (
     ALL_FEATURES,

@@ -20,10 +20,10 @@ from django.db import connections, transaction
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.fileio import temporary
-from raftdjango.fileio.privacy import exposure_reason
 from raftdjango.storage import ReplicatedStorage, tables
 from raftdjango.storage.backend import bucket_of
+from raftdjango.utils.files import temporary
+from raftdjango.utils.files.privacy import exposure_reason
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 EXAMPLES = settings(

@@ -4,7 +4,7 @@ import pytest
 from django.core.files.base import ContentFile
 from django.http import FileResponse
 
-from raftdjango.client import work
+from raftdjango.backends.node_client import work
 from raftdjango.consistency import linearizable, local
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.storage import ReplicatedStorage, bucket, tables

@@ -17,8 +17,8 @@ from django.test import TransactionTestCase
 from raftdjango.backends.sqlite3.base import DatabaseWrapper
 from raftdjango.backends.sqlite3.replication import component_overrides
 from raftdjango.backends.sqlite3.write_lock import WriteLock
-from raftdjango.entries import Statement
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
+from raftdjango.formats.entries import Statement
 from raftdjango.testing import directories
 from raftdjango.testing.cluster import InProcessClient, InProcessCluster
 from tests.support.backend.helpers import elsewhere, entries, raw
@@ -183,8 +183,8 @@ class TestFreshFile(TransactionTestCase):
                 cursor.execute(sql)
 
     def test_opening_a_missing_file_creates_a_database_that_a_node_accepts(self) -> None:
-        from raftdjango.applier import Applier, open_database
-        from raftdjango.system_tables.schema import project_tables_and_views
+        from raftdjango.formats.system_tables.schema import project_tables_and_views
+        from raftdjango.node.applier import Applier, open_database
 
         wrapper = self.wrapper("fresh-3.db")
         wrapper.introspection.table_names()

@@ -11,15 +11,15 @@ from django.db import DEFAULT_DB_ALIAS, IntegrityError, connection, transaction
 from django.db.models import F
 from django.test import TestCase, TransactionTestCase
 
+from raftdjango.backends.node_client import Outcome
 from raftdjango.backends.sqlite3.replication import component_overrides
-from raftdjango.client import Outcome
-from raftdjango.entries import ApplyResult, ApplyResultKind, Command, WriteSet
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
     ConstraintConflict,
     TransactionConflict,
 )
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind, Command, WriteSet
 from raftdjango.testing.cluster import InProcessClient
 from raftdjango.testing.faults import (
     FaultNotMet,

@@ -9,7 +9,7 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase
 
-from raftdjango.entries import decode_command
+from raftdjango.formats.entries import decode_command
 from tests.support.backend.helpers import far_key, kinds, raw
 from tests.support.backend.models import Account, Booking, Tag
 

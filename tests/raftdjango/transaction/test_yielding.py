@@ -13,8 +13,8 @@ from django.db.models import F
 from raftdjango.backends.sqlite3 import history, row_requests, voluntary_yields, watchdog
 from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S, WriteLock
 from raftdjango.exceptions import TransactionConflict
+from raftdjango.formats.wire.application_pb2 import LockEvent
 from raftdjango.transaction import transaction_mode, yield_lock
-from raftdjango.wire.application_pb2 import LockEvent
 from tests.support.backend.block_support import (
     balance,
     beside,

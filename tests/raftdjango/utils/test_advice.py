@@ -5,19 +5,21 @@ import subprocess
 
 import pytest
 
-from raftdjango.manual import help_command
-from raftdjango.messages import advice
+from raftdjango.utils import advice
+from raftdjango.utils.manual import help_command
 from tests import ROOT
 
 PACKAGE = ROOT / "raftdjango"
+FORMATS = ("entries", "sql", "system_tables", "wire")
 
 
 def test_apply_results_do_not_depend_on_the_machine():
+    packages = ["node/applier", *(f"formats/{name}" for name in FORMATS)]
     users = [
         path.name
-        for package in ("applier", "entries", "messages", "sql", "system_tables", "wire")
+        for package in packages
         for path in (PACKAGE / package).rglob("*.py")
-        if re.search(r"messages(\.| import )advice|\braftctl\(", path.read_text())
+        if re.search(r"utils(\.| import .*)advice|\braftctl\(", path.read_text())
     ]
     # The errors of `file_check.py` stop the node, and never become apply results.
     assert users == ["file_check.py"]

@@ -8,10 +8,10 @@ from functools import cache
 import pytest
 
 from raftdjango.cli.catalog import COMMANDS
-from raftdjango.manual.pages import page_files
-from raftdjango.messages import advice
+from raftdjango.utils import advice
+from raftdjango.utils.manual.pages import page_files
 from tests import ROOT
-from tests.raftdjango.messages.command_lines import check_line
+from tests.raftdjango.utils.command_lines import check_line
 
 pytestmark = pytest.mark.extended
 
@@ -41,14 +41,14 @@ WRITTEN_OUT = re.compile(
     re.MULTILINE,
 )
 MAY_WRITE_OUT = {
-    "data_dir/replica_marker.py": "The text is stored in a file.",
+    "formats/data_dir/replica_marker.py": "The text is stored in a file.",
     "hosting/deploy/environment.py": "The text identifies saved files.",
     "init/command.py": "The new site is production, and the reader is on the computer.",
     "init/plan.py": "The text names the command.",
     "cli/commands/load.py": "The text names the command.",
     "management/commands/raftsite.py": "The text names the removed command.",
     "settings/missing_variables.py": "The text names the command.",
-    "messages/advice.py": "It spells the commands.",
+    "utils/advice.py": "It spells the commands.",
 }
 NOT_COMMANDS = {
     "raftdjango deploy authority",  # The name of a certificate.
@@ -69,7 +69,7 @@ def spelling_calls():
         (name, match, node)
         for name, tree in modules().items()
         for node in ast.walk(tree)
-        if isinstance(node, ast.Call) and name != "messages/advice.py"
+        if isinstance(node, ast.Call) and name != "utils/advice.py"
         if (match := SPELLING_CALL.fullmatch(ast.unparse(node.func)))
     ]
 

@@ -18,15 +18,15 @@ import pytest
 from django.db import connection
 from django.test import TransactionTestCase
 
-from raftdjango.applier import regexp
-from raftdjango.client import ids, local_database, peer_probes
-from raftdjango.fileio import forks
-from raftdjango.fileio.forks import PerProcess, fork_barrier
+from raftdjango.backends.node_client import ids, local_database, peer_probes
+from raftdjango.formats.sql import values
+from raftdjango.integration.migration_lease import current_holder, migration_lock
 from raftdjango.locks import lock
-from raftdjango.management.migration_lease import current_holder, migration_lock
 from raftdjango.models import LockPlace
-from raftdjango.sql import values
+from raftdjango.node.applier import regexp
 from raftdjango.testing import cluster, injection
+from raftdjango.utils import forks
+from raftdjango.utils.forks import PerProcess, fork_barrier
 from tests import ROOT
 from tests.support.backend.models import Account
 from tests.support.waiting import TIMEOUT_S
@@ -217,9 +217,9 @@ NEVER_FORKED = (
     "hosting/deploy/",
     "ops/restore/",
     "ops/timelines/",
-    "applier/checkpoints.py",
-    "applier/database_files.py",
-    "applier/gate.py",
+    "node/applier/checkpoints.py",
+    "node/applier/database_files.py",
+    "node/applier/gate.py",
 )
 """Code that only runs in raftnodes and operators' commands, which don't fork without `exec`."""
 EXPLAINED = {
@@ -229,7 +229,7 @@ EXPLAINED = {
     "The object belongs to one call or command, which a child does not continue.": {
         "admin/history/jobs.py": 1,
         "admin/log.py": 2,
-        "admission/entering.py": 1,
+        "middleware/admission/entering.py": 1,
         "celery/event_loops.py": 1,
         "channels/calling_thread.py": 1,
         "events/watching.py": 1,
@@ -238,32 +238,32 @@ EXPLAINED = {
         "hosting/container/pause.py": 3,
         "init/survey.py": 3,
         "management/migration_progress.py": 2,
-        "management/progress_line.py": 2,
-        "management/relayed_terminal.py": 1,
+        "cli/progress_line.py": 2,
+        "cli/relayed_terminal.py": 1,
         "ops/history/commits.py": 1,
         "ops/parallel.py": 2,
-        "patches/sessions.py": 1,
+        "integration/patches/sessions.py": 1,
     },
     "The object belongs to a database connection, which a child discards.": {
         "backends/sqlite3/connection.py": 1,
         "backends/sqlite3/local_transaction.py": 1,
         "backends/sqlite3/transaction_state.py": 2,
         "backends/sqlite3/lock_hold.py": 1,
-        "client/socket.py": 1,
+        "backends/node_client/socket.py": 1,
     },
     "The object's owner is replaced in a child, by `PerProcess` or by a fork hook.": {
-        "fileio/temporary.py": 1,
+        "utils/files/temporary.py": 1,
         "admin/history/jobs.py": 1,
-        "admission/gate.py": 1,
-        "admission/rejections.py": 2,
-        "patches/error_emails.py": 2,
-        "applier/regexp.py": 1,
+        "middleware/admission/gate.py": 1,
+        "middleware/admission/rejections.py": 2,
+        "integration/patches/error_emails.py": 2,
+        "node/applier/regexp.py": 1,
         "backends/sqlite3/idle/warning.py": 1,
         "backends/sqlite3/lock_queue.py": 1,
         "channels/batching.py": 3,
         "channels/endpoint.py": 4,
         "channels/inboxes.py": 1,
-        "client/peer_probes.py": 2,
+        "backends/node_client/peer_probes.py": 2,
         "events/wakeups.py": 2,
         "middleware/shared_result.py": 1,
         "testing/children.py": 2,
@@ -276,11 +276,11 @@ EXPLAINED = {
         "celery/forked_beat.py": 1,
         "celery/sender.py": 3,
         "celery/unit_status.py": 1,
-        "client/worker_pause.py": 1,
+        "backends/node_client/worker_pause.py": 1,
         "locks.py": 2,
-        "management/migration_lease.py": 2,
+        "integration/migration_lease.py": 2,
     },
-    "The forking thread acquires the lock first.": {"fileio/forks.py": 1, "testing/cluster.py": 2},
+    "The forking thread acquires the lock first.": {"utils/forks.py": 1, "testing/cluster.py": 2},
     "A child starts its own thread when it needs one.": {
         "backends/sqlite3/long_readers.py": 2,
         "backends/sqlite3/row_lease.py": 3,
@@ -351,5 +351,5 @@ def test_every_lock_of_an_application_process_is_protected_or_explained():
             found[name] = count
     assert found == sum(map(Counter, EXPLAINED.values()), Counter()), (
         "A forked child can inherit a lock that is held. Protect each new lock, queue or thread as "
-        "described in raftdjango/fileio/forks.py, or record in EXPLAINED why it needs no protection."
+        "described in raftdjango/utils/forks.py, or record in EXPLAINED why it needs no protection."
     )

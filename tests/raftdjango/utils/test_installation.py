@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import raftdjango
-from raftdjango.fileio.installation import RestartRequired, check_can_import
+from raftdjango.utils.installation import RestartRequired, check_can_import
 
 PAGE = "/admin/raftdjango/cluster/"
 

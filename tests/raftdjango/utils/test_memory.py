@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftdjango.machine import memory
+from raftdjango.utils import memory
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from raftdjango.machine import memory
-from raftdjango.machine.sizing import MachineSize, local_size
+from raftdjango.utils import memory
+from raftdjango.utils.sizing import MachineSize, local_size
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftdjango.messages.wording import sentence
+from raftdjango.utils.wording import sentence
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from django.core.wsgi import get_wsgi_application
 from django.http import FileResponse, HttpResponse, JsonResponse, StreamingHttpResponse
 from django.urls import path
 
-from raftdjango.fileio import body_budget
-from raftdjango.patches.uploads import relocate_body
+from raftdjango.integration.patches.uploads import relocate_body
+from raftdjango.utils.files import body_budget
 from raftdjango.web import downloads, uvicorn_worker
 from tests.support.waiting import TIMEOUT_S, await_until, wait_until
 

@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.admission.gate import RequestGate
-from raftdjango.admission.lanes import Kind
+from raftdjango.middleware.admission.gate import RequestGate
+from raftdjango.middleware.admission.lanes import Kind
 from raftdjango.web import early_rejection
 from raftdjango.web.early_rejection import reject_early
 

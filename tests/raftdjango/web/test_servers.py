@@ -17,8 +17,8 @@ from django.test import override_settings
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import unix_connect
 
-from raftdjango.machine.sizing import local_size
 from raftdjango.middleware.health import HEALTH_PATH, WRITABLE_PATH
+from raftdjango.utils.sizing import local_size
 from raftdjango.web.command import server_command
 from tests.support.harness import free_ports
 from tests.support.harness.web import WebServer
@@ -72,7 +72,7 @@ class Site(WebServer):
 
     def configure_gunicorn(self, *lines):
         imports = [
-            "from raftdjango.admission import gate, slots",
+            "from raftdjango.middleware.admission import gate, slots",
             "from raftdjango.web import gunicorn_worker",
         ]
         (self.directory / "gunicorn.conf.py").write_text("\n".join([*imports, *lines]))
@@ -257,7 +257,7 @@ def test_only_complete_unsafe_requests_run_after_their_senders_have_left(site, i
 def test_queued_request_is_discarded_only_if_it_is_safe(site, interface):
     site.run_at_startup(
         "from pathlib import Path",
-        "from raftdjango.admission.gate import RequestGate",
+        "from raftdjango.middleware.admission.gate import RequestGate",
         "def hold(gate, ticket, poll=RequestGate.poll):",
         "    Path(f'queued-{ticket.kind.name}').touch()",
         "    return poll(gate, ticket) if Path('open').exists() else 0.01",
@@ -286,7 +286,7 @@ def test_abandoned_health_checks_are_discarded_without_being_parsed(site):
 
 def test_a_crowded_worker_rejects_a_write_without_parsing_it(site):
     site.configure_gunicorn(
-        "from raftdjango.admission import rejections",
+        "from raftdjango.middleware.admission import rejections",
         "rejections._Reporter.add = lambda *args: None",
         "gunicorn_worker.ThreadPool.is_crowded = True",
         "gate.RequestGate.rejects_page = lambda *args: True",
@@ -473,7 +473,7 @@ def test_a_large_machine_runs_only_the_sites_maximum_of_workers(site, interface,
     settings.RAFTDJANGO = {"DEPLOY": {"MAX_AUTO_WORKERS": 2}}
     site.run_at_startup(
         "import os",
-        "from raftdjango.machine import sizing",
+        "from raftdjango.utils import sizing",
         "sizing.local_size = lambda: sizing.MachineSize(8 * 2**30, 8)",
         "os.register_at_fork(after_in_parent=lambda: os.write(2, b'A worker was forked.'))",
     )

@@ -9,10 +9,9 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from raftdjango.applier import Applier, ApplyGate, LogEntry, open_database
-from raftdjango.archive import Archive, ArchiveFile, Timeline, files
-from raftdjango.archive.writing import split_into_segments, write_base, write_segment
-from raftdjango.entries import (
+from raftdjango.formats.archive import Archive, ArchiveFile, Timeline, files
+from raftdjango.formats.archive.writing import split_into_segments, write_base, write_segment
+from raftdjango.formats.entries import (
     Barrier,
     Body,
     Command,
@@ -20,10 +19,11 @@ from raftdjango.entries import (
     RaiseFormatVersion,
     encode_command,
 )
-from raftdjango.entries.commands import FORMAT_VERSION
-from raftdjango.entries.feed import FeedEntry
-from raftdjango.entries.origins import Origin
-from raftdjango.fileio.locations import DirectoryLocation, Location
+from raftdjango.formats.entries.commands import FORMAT_VERSION
+from raftdjango.formats.entries.feed import FeedEntry
+from raftdjango.formats.entries.origins import Origin
+from raftdjango.node.applier import Applier, ApplyGate, LogEntry, open_database
+from raftdjango.utils.files.locations import DirectoryLocation, Location
 
 CLUSTER_ID = bytes(range(16))
 START_MS = 1_800_000_000_000

@@ -11,7 +11,7 @@ from django.db import connection
 from raftdjango.backends.sqlite3.committer import Committer
 from raftdjango.backends.sqlite3.planner import Planner
 from raftdjango.backends.sqlite3.proposer import Proposer
-from raftdjango.entries import WriteSet
+from raftdjango.formats.entries import WriteSet
 from tests.support.backend.helpers import elsewhere
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import connection, connections
 
+from raftdjango.backends.node_client import consistency_scopes, outages, work
 from raftdjango.backends.sqlite3 import consistent_reads, proposer, read_waits, write_lock
-from raftdjango.client import consistency_scopes, outages, work
 from raftdjango.exceptions import ClusterUnavailable
 from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Account

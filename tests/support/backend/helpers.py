@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import DEFAULT_DB_ALIAS, connection, connections
 
-from raftdjango.entries import WriteSet, decode_command
+from raftdjango.formats.entries import WriteSet, decode_command
 from raftdjango.testing.cluster import InProcessCluster
 from tests.support.backend.yielding import slow_to_yield
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from raftdjango.entries import Operation
+    from raftdjango.formats.entries import Operation
 
 _far_keys = itertools.count(10**9, 10**6)
 

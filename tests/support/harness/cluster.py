@@ -27,9 +27,9 @@ from urllib.parse import urlsplit
 from django.db import OperationalError
 
 from raftdjango import __version__
-from raftdjango.client.socket import SocketClient
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.entries import FORMAT_VERSION
+from raftdjango.formats.entries import FORMAT_VERSION
 from tests.support.harness.databases import Replicas, dump
 from tests.support.harness.forked import ROOT, Process, run_module
 from tests.support.harness.measuring import save_coverage
@@ -365,7 +365,10 @@ class Cluster:
         )
         database = self.directory / name / self.databases[alias]
         # Aliases other than the default are not in this process's `DATABASES`.
-        with _naming_group, mock.patch("raftdjango.client.socket.group_of", return_value=alias):
+        with (
+            _naming_group,
+            mock.patch("raftdjango.backends.node_client.socket.group_of", return_value=alias),
+        ):
             return _ClientOfAnyRelease(alias, settings=settings, database=database)
 
     def status(self, name: str, alias: str = "default") -> dict[str, Any]:

@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
+from raftdjango.formats.sql.virtual_tables import shadow_tables, virtual_tables
 from tests.support.waiting import TIMEOUT_S, wait_while
 
 SCHEMA = "SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY type, name"

@@ -40,7 +40,7 @@ MODULES = (
     "raftdjango.hosting.systemd.proxy_units",
     "raftdjango.management.commands.raftnode",
     "raftdjango.middleware",
-    "raftdjango.migration_analysis.steps",
+    "raftdjango.integration.migration_analysis.steps",
     "raftdjango.node.member",
     "raftdjango.node.replica.node",
     "raftdjango.ops.autobackup.retention",
@@ -50,7 +50,7 @@ MODULES = (
     "raftdjango.ops.missing_rows.migrating",
     "raftdjango.ops.repair.resync",
     "raftdjango.ops.restore.releases",
-    "raftdjango.patches.table",
+    "raftdjango.integration.patches.table",
     "raftdjango.settings.minimums",
     "raftdjango.init.child.settings",  # Keep it last, because it notes the modules imported so far.
 )

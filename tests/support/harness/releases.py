@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
+from itertools import product
 from pathlib import Path
 
 import pytest
 
 from raftdjango import __version__
-from raftdjango.wire.releases import is_at_least, is_supported
+from raftdjango.formats.wire.releases import is_at_least, is_supported
 from tests.support.harness.forked import ROOT
 from tests.support.harness.worker import MAIN
 from tests.support.sources import CACHE, extract
@@ -37,6 +39,21 @@ MOVED_MODULES = {
     "tests.system.cluster.settings.replicas": "tests.cluster.project.replicas",
 }
 """Maps the test project's current module names to their names up to release 0.4."""
+MOVED_PACKAGES = {
+    "applier": ["node/applier"],
+    "archive": ["formats/archive"],
+    "client": ["backends/node_client"],
+    "data_dir": ["formats/data_dir"],
+    "entries": ["formats/entries"],
+    "fileio": ["utils", "utils/files"],
+    "machine": ["utils"],
+    "messages": ["utils"],
+    "sql": ["formats/sql"],
+    "system_tables": ["formats/system_tables"],
+    "wire": ["formats/wire"],
+    "write_lock": ["node/write_lock"],
+}
+"""Maps the packages of raftdjango up to release 0.9 to the packages that have their modules now."""
 
 
 def unpack(release: str, directory: Path) -> Path:
@@ -65,6 +82,34 @@ def unpack(release: str, directory: Path) -> Path:
         metadata.parent.mkdir()
         metadata.write_text("Metadata-Version: 2.1\nName: raftdjango\nVersion: 0.1.0\n")
     return directory
+
+
+def add_current_tests(root: Path, *packages: str | Path) -> Path:
+    """Copy test packages, such as `tests/system/cache`, into an unpacked release."""
+    for package in packages:
+        ignore = shutil.ignore_patterns("__pycache__")
+        shutil.copytree(ROOT / package, root / package, ignore=ignore, dirs_exist_ok=True)
+    add_moved_packages(root)
+    return root
+
+
+def add_moved_packages(root: Path) -> None:
+    """Let current tests import an unpacked release's modules under their current names.
+
+    `unpack()` does not do this, because the product must work with the release as it is.
+    """
+    for former, targets in MOVED_PACKAGES.items():
+        for path, target in product((root / "raftdjango" / former).glob("*.py"), targets):
+            if path.stem == "__init__":
+                code = (
+                    f"from raftdjango.{former} import *\n" if "__all__" in path.read_text() else ""
+                )
+            else:
+                code = f"import sys, raftdjango.{former}.{path.stem} as module\n"
+                code += "sys.modules[__name__] = module\n"
+            alias = root / "raftdjango" / target / path.name
+            alias.parent.mkdir(parents=True, exist_ok=True)
+            alias.write_text(code)
 
 
 def _share_bytecode(root: Path, cache: Path) -> None:

@@ -6,13 +6,13 @@ import random
 from collections.abc import Iterable
 from typing import Any
 
-from raftdjango.applier import Applied
-from raftdjango.entries import ApplyResult, ApplyResultKind
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind
+from raftdjango.formats.wire.placement import NotAppended, Placement
+from raftdjango.node.applier import Applied
 from raftdjango.node.database.applier_runner import AppliedBatch
 from raftdjango.node.problems import Problems
 from raftdjango.node.raft.proposals.pending import Proposals
 from raftdjango.node.raft.ticker import Ticker
-from raftdjango.wire.placement import NotAppended, Placement
 
 
 class FakeGroup:

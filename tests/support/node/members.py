@@ -7,7 +7,7 @@ from unittest import mock
 
 from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.commands import members
-from raftdjango.entries import ApplyResultKind, ChangeMember, MemberRole, TransferLeadership
+from raftdjango.formats.entries import ApplyResultKind, ChangeMember, MemberRole, TransferLeadership
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.dialog import Dialog
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table, member

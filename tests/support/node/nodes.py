@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftdjango.client import proposal_ids
-from raftdjango.client.socket import SocketClient
-from raftdjango.entries import (
+from raftdjango.backends.node_client import proposal_ids
+from raftdjango.backends.node_client.socket import SocketClient
+from raftdjango.formats.entries import (
     ApplyResultKind,
     BlindInsert,
     Command,
@@ -17,9 +17,9 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.entries.locked_rows import encode_locked_rows
-from raftdjango.wire import application_pb2
-from raftdjango.write_lock.node import RESEND_INTERVAL_S
+from raftdjango.formats.entries.locked_rows import encode_locked_rows
+from raftdjango.formats.wire import application_pb2
+from raftdjango.node.write_lock.node import RESEND_INTERVAL_S
 from tests.support.waiting import TIMEOUT_S
 
 GROUP = "default"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 
-from raftdjango.entries import ApplyResultKind
+from raftdjango.formats.entries import ApplyResultKind
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table
 from tests.support.waiting import wait_until
 

@@ -11,9 +11,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Self
 
-from raftdjango.client.socket import SocketClient
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.entries import FORMAT_VERSION
+from raftdjango.formats.entries import FORMAT_VERSION
 from raftdjango.node.member import RaftNode
 from tests.support.harness import free_ports
 from tests.support.node.nodes import GROUP

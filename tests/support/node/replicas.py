@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 
-from raftdjango.entries import ApplyResultKind
+from raftdjango.formats.entries import ApplyResultKind
 from raftdjango.node.raft import compaction
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert
 from tests.support.simulated_nodes.clockwork import Event

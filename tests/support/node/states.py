@@ -9,13 +9,13 @@ from unittest import mock
 from raftcore import RaftCore
 from raftcore.storage.memory import MemoryLog
 from raftdjango.conf import Settings
+from raftdjango.formats.system_tables.members import MemberRow
+from raftdjango.formats.system_tables.schema import AppliedState
+from raftdjango.formats.wire.peer_pb2 import History
 from raftdjango.node.context import Process
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.link.transport import Transport
 from raftdjango.node.raft.state import GroupState
-from raftdjango.system_tables.members import MemberRow
-from raftdjango.system_tables.schema import AppliedState
-from raftdjango.wire.peer_pb2 import History
 from tests.support.node.nodes import GROUP
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from raftdjango.client.wakeups import WakeupConnection
+from raftdjango.backends.node_client.wakeups import WakeupConnection
 from raftdjango.events import wakeups
 from tests.support.waiting import TIMEOUT_S
 

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import Settings
+from raftdjango.formats.wire.peer_pb2 import History
 from raftdjango.node.link.http.server import HttpServer
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.link.transport import Transport
-from raftdjango.wire.peer_pb2 import History
 from tests.support.harness import free_ports
 from tests.support.waiting import await_until
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-from raftdjango.archive import markers
-from raftdjango.archive.missing_writes import Finding
-from raftdjango.data_dir.claim_files import ClaimFiles
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.fileio.locations import LocationError
+from raftdjango.formats.archive import markers
+from raftdjango.formats.archive.missing_writes import Finding
+from raftdjango.formats.data_dir.claim_files import ClaimFiles
+from raftdjango.formats.system_tables.site_tables import CONTAINER_TABLE
 from raftdjango.hosting.container import bucket
 from raftdjango.hosting.container.decision import CHECKING, Decision
 from raftdjango.hosting.container.gate import Gate
@@ -18,7 +18,7 @@ from raftdjango.hosting.container.machine import Machine
 from raftdjango.hosting.container.preview import describe_preview
 from raftdjango.node.archiving.claim import Claim
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.system_tables.site_tables import CONTAINER_TABLE
+from raftdjango.utils.files.locations import LocationError
 from tests.support.simulated_containers import checks
 from tests.support.simulated_containers.storage import FakeFiles, FakeLocation, Timeline
 

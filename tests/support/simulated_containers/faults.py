@@ -6,10 +6,10 @@ import re
 from contextlib import suppress
 from functools import partial
 
-from raftdjango.data_dir import layout
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.fileio.locations import LocationError
+from raftdjango.formats.data_dir import layout
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files.locations import LocationError
 from tests.support.simulated_containers import checks
 from tests.support.simulated_containers.checks import Violation, require
 from tests.support.simulated_containers.storage import Volume

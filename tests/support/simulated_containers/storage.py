@@ -7,8 +7,8 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from raftdjango.data_dir.claim_files import SmallFiles
-from raftdjango.fileio.locations import Location, LocationError
+from raftdjango.formats.data_dir.claim_files import SmallFiles
+from raftdjango.utils.files.locations import Location, LocationError
 
 
 class Data(NamedTuple):

@@ -6,10 +6,10 @@ import random
 from typing import NamedTuple
 from unittest import mock
 
-from raftdjango.client import kept_connections
-from raftdjango.fileio.locations import LocationError
+from raftdjango.backends.node_client import kept_connections
 from raftdjango.hosting.container import records
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files.locations import LocationError
 from tests.support.simulated_containers import checks
 from tests.support.simulated_containers.clock import START, Clock
 from tests.support.simulated_containers.container import Container

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from raftdjango.client.stream import ConnectionLost
+from raftdjango.backends.node_client.stream import ConnectionLost
+from raftdjango.formats.wire import application_pb2
 from raftdjango.node.app_socket.frames import parse_frame
-from raftdjango.wire import application_pb2
 from tests.support.simulated_nodes.clockwork import PROCESS, Event, the_loop
 
 

@@ -30,9 +30,9 @@ from unittest import mock
 
 from django.db import OperationalError
 
-from raftdjango.client.socket import SocketClient
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.entries import FORMAT_VERSION
+from raftdjango.formats.entries import FORMAT_VERSION
 from tests.support.harness.databases import Replicas
 from tests.support.simulated_nodes.clockwork import PROCESS, Call, Loop, Process, sleep
 from tests.support.simulated_nodes.machine import GROUP, Machine, open_files

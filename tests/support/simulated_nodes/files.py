@@ -6,8 +6,8 @@ import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 
-from raftdjango.entries import FORMAT_VERSION, Restore
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.formats.entries import FORMAT_VERSION, Restore
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.ops.backups.plain_sqlite import make_ordinary
 from tests.support.simulated_nodes.clockwork import PROCESS

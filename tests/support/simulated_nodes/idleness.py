@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from copy import copy
 
+from raftdjango.formats.wire.peer_pb2 import MemberReport
 from raftdjango.node.raft.ticker import TICK_INTERVAL_S, Ticker
 from raftdjango.node.status.reuse import ReportedStatus
 from raftdjango.node.tasks import next_tick
-from raftdjango.wire.peer_pb2 import MemberReport
 from tests.support.simulated_nodes.clockwork import PROCESS, Violation, the_loop
 
 OBSERVED_KEYS = ("healed", "differs", "compared_index", "cluster_id", "role")

@@ -16,12 +16,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftdjango.conf import Settings
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.database_lock import lock_path
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.database_lock import lock_path
+from raftdjango.formats.wire.peer_pb2 import Join
 from raftdjango.node.errors import StartupError
 from raftdjango.node.member import RaftNode
 from raftdjango.node.replica.node import ReplicaNode
-from raftdjango.wire.peer_pb2 import Join
 from tests.raftcore.storage.disks import PowerCut, PowerCutDisk
 from tests.support.harness.disk_faults import beside
 from tests.support.simulated_nodes.clockwork import Event, PowerOff, Process, Violation, the_loop

@@ -18,7 +18,7 @@ from tests import ROOT
 
 PACKAGES = ("raftcore", "raftdjango", "tests", "demo_site")
 NODE = "raftdjango/node/"
-LOCKS = "raftdjango/write_lock/"
+LOCKS = "raftdjango/node/write_lock/"
 _RUN = """
 import os, sys
 os.environ["DJANGO_SETTINGS_MODULE"] = "tests.settings"
@@ -103,7 +103,7 @@ MISTAKES = (
     ),
     Mistake(
         "a repeated proposal is applied again",
-        "raftdjango/applier/outcomes.py",
+        "raftdjango/node/applier/outcomes.py",
         "return None if row is None else decode_apply_result(row[0])",
         "return None",
     ),
@@ -121,13 +121,13 @@ MISTAKES = (
     ),
     Mistake(
         "a file becomes the database without the product's own tables",
-        "raftdjango/applier/restoring.py",
+        "raftdjango/node/applier/restoring.py",
         "        _copy_system_tables(live, restored)\n",
         "        pass\n",
     ),
     Mistake(
         "an entry is applied although another write came after its snapshot",
-        "raftdjango/system_tables/changes.py",
+        "raftdjango/formats/system_tables/changes.py",
         "return max([stored_index or 0, *pending.values()])",
         "return 0",
     ),
@@ -169,7 +169,7 @@ MISTAKES = (
     ),
     Mistake(
         "an entry that is under way is committed despite a promise",
-        "raftdjango/applier/gate.py",
+        "raftdjango/node/applier/gate.py",
         "            self._check_open(last_index)\n",
         "",
     ),

@@ -12,8 +12,7 @@ from types import SimpleNamespace
 
 import requests
 
-from raftdjango.api.authentication import find_group
-from raftdjango.api.errors import RequestRejected
+from raftdjango.formats.wire.peer_pb2 import Batch
 from raftdjango.node.link.batches import (
     BatchAssembler,
     decode_batch,
@@ -25,7 +24,8 @@ from raftdjango.node.link.client import UNREACHABLE, CallFailed, Reply
 from raftdjango.node.link.http.server import REQUEST_KEY
 from raftdjango.node.link.lanes import is_control
 from raftdjango.node.link.roster import PeerRejected
-from raftdjango.wire.peer_pb2 import Batch
+from raftdjango.ops.api.authentication import find_group
+from raftdjango.ops.api.errors import RequestRejected
 from tests.support.simulated_nodes.clockwork import PROCESS, Event, sleep, the_loop
 
 LOST_S = 1.0

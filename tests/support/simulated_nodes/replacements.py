@@ -6,9 +6,9 @@ from enum import IntEnum
 
 from raftcore import RaftCore
 from raftcore.quorum import majority
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.identity import open_identity
-from raftdjango.entries import member_id, member_name
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.identity import open_identity
+from raftdjango.formats.entries import member_id, member_name
 from tests.support.simulated_nodes.clockwork import Violation, sleep
 from tests.support.simulated_nodes.machine import GROUP, Machine
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 import math
 from collections import Counter
 
+from raftdjango.formats.wire.tree_pb2 import ReportResponse
 from raftdjango.node.replica.tree.slots import RESPONSE_TIMEOUT_S
 from raftdjango.node.replica.tree.source_selector import ReplicaInfo, SourceSelector
-from raftdjango.wire.tree_pb2 import ReportResponse
 from tests.support.simulated_nodes.clockwork import Violation
 from tests.support.simulated_nodes.machine import Machine
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from contextlib import suppress
 
-from raftdjango.applier.state_machine import StateMachine
-from raftdjango.entries import ApplyResultKind, Pins, Statement, WriteSet
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.formats.entries import ApplyResultKind, Pins, Statement, WriteSet
+from raftdjango.node.applier.state_machine import StateMachine
 from tests.support.simulated_nodes.clockwork import PROCESS, Thread, Violation, sleep
 from tests.support.simulated_nodes.transactions import REQUEST_TIMEOUT_S
 from tests.support.simulated_nodes.workers import Worker

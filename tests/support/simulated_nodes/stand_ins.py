@@ -19,11 +19,11 @@ from types import ModuleType, SimpleNamespace
 
 import raftdjango.node
 from raftcore.storage.wal import WriteAheadLog
-from raftdjango.applier import Applier
-from raftdjango.client import proposal_ids
-from raftdjango.client import socket as client_socket
-from raftdjango.data_dir import boot_marker
+from raftdjango.backends.node_client import proposal_ids
+from raftdjango.backends.node_client import socket as client_socket
+from raftdjango.formats.data_dir import boot_marker
 from raftdjango.node import life_cycle, process
+from raftdjango.node.applier import Applier
 from raftdjango.node.link import remote, transport
 from raftdjango.node.members import join_requests
 from raftdjango.node.raft import opening, state

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raftdjango.entries import Pins, Statement, WriteSet
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.entries import Pins, Statement, WriteSet
 from tests.support.simulated_nodes.clockwork import Violation, sleep
 from tests.support.simulated_nodes.machine import Machine
 from tests.support.simulated_nodes.workers import Worker

@@ -12,7 +12,6 @@ from types import SimpleNamespace
 
 from django.test import RequestFactory
 
-from raftdjango.api.views import EntriesView
 from raftdjango.node.link.client import (
     CONNECT_TIMEOUT_S,
     CONTENT_TYPE,
@@ -21,6 +20,7 @@ from raftdjango.node.link.client import (
     SignedRequest,
 )
 from raftdjango.node.link.http.server import REQUEST_KEY, UpgradeResponse
+from raftdjango.ops.api.views import EntriesView
 from tests.support.simulated_nodes.clockwork import PROCESS, Process, the_loop
 
 BUFFER_BYTES = 256 * 1024

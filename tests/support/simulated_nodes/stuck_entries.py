@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import random
 
-from raftdjango.applier import statements
-from raftdjango.entries import ApplyResultKind, Pins, Statement, WriteSet
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.wire.peer_pb2 import StuckEntry
+from raftdjango.formats.entries import ApplyResultKind, Pins, Statement, WriteSet
+from raftdjango.formats.wire.peer_pb2 import StuckEntry
+from raftdjango.node.applier import statements
 from tests.support.simulated_nodes.clockwork import PROCESS, Thread, sleep
 from tests.support.simulated_nodes.workers import Worker
 

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from raftdjango.client import LockedOut, proposal_ids
-from raftdjango.client.local_database import connect_read_only
-from raftdjango.entries import (
+from raftdjango.backends.node_client import LockedOut, proposal_ids
+from raftdjango.backends.node_client.local_database import connect_read_only
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.formats.entries import (
     ApplyResultKind,
     BlindInsert,
     BlindUpdate,
@@ -20,10 +21,9 @@ from raftdjango.entries import (
     WaitPolicy,
     WriteSet,
 )
-from raftdjango.entries.locked_rows import encode_locked_rows
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.system_tables.schema import STATE
-from raftdjango.wire.application_pb2 import LockRequest
+from raftdjango.formats.entries.locked_rows import encode_locked_rows
+from raftdjango.formats.system_tables.schema import STATE
+from raftdjango.formats.wire.application_pb2 import LockRequest
 from tests.support.simulated_nodes.clockwork import Violation, sleep
 
 NOTES = Table("note", ("id", "text"), (0,))

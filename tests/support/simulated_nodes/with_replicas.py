@@ -23,10 +23,10 @@ os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
 django.setup()
 
 # ruff: noqa: E402
+from raftdjango.formats.wire.peer_pb2 import MemberReport
 from raftdjango.node.link.batches import encode_batch
 from raftdjango.node.replica.tree.branches import LISTED_MAX
 from raftdjango.node.replica.tree.slots import SLOTS_MAX
-from raftdjango.wire.peer_pb2 import MemberReport
 from tests.support.simulated_nodes import network
 from tests.support.simulated_nodes.__main__ import tell
 from tests.support.simulated_nodes.clockwork import PROCESS, START_S, Violation, sleep

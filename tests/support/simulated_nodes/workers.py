@@ -5,11 +5,12 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing, suppress
 
-from raftdjango.client import LockedOut, proposal_ids
-from raftdjango.client.local_database import connect_read_only
-from raftdjango.client.socket import SocketClient
-from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.entries import (
+from raftdjango.backends.node_client import LockedOut, proposal_ids
+from raftdjango.backends.node_client.local_database import connect_read_only
+from raftdjango.backends.node_client.socket import SocketClient
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.formats.entries import (
     ApplyResultKind,
     BlindInsert,
     Command,
@@ -20,9 +21,8 @@ from raftdjango.entries import (
     encode_command,
     row_digest,
 )
-from raftdjango.entries.commands import STAGED_FORMAT_VERSION
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.sql.integrity import may_be_corruption
+from raftdjango.formats.entries.commands import STAGED_FORMAT_VERSION
+from raftdjango.formats.sql.integrity import may_be_corruption
 from tests.support.simulated_nodes.clockwork import Violation, sleep
 from tests.support.simulated_nodes.transactions import (
     COUNTERS,

@@ -9,11 +9,9 @@ from dataclasses import dataclass
 from unittest import mock
 
 from raftcore import RaftCore
-from raftdjango.applier import statements
-from raftdjango.applier.digests import tables_digest
-from raftdjango.applier.state_machine import StateMachine
-from raftdjango.client.local_database import connect_read_only
-from raftdjango.entries import (
+from raftdjango.backends.node_client.local_database import connect_read_only
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.formats.entries import (
     FORMAT_VERSION,
     ApplyResultKind,
     BlindInsert,
@@ -23,12 +21,14 @@ from raftdjango.entries import (
     Statement,
     WriteSet,
 )
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.node.applier import statements
+from raftdjango.node.applier.digests import tables_digest
+from raftdjango.node.applier.state_machine import StateMachine
 from raftdjango.node.database import applier_runner, syncing
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.group import Group
 from raftdjango.node.raft import compaction, log_writer
-from raftdjango.write_lock.leader import SILENCE_TIMEOUT_S
+from raftdjango.node.write_lock.leader import SILENCE_TIMEOUT_S
 from tests.support.simulated_nodes import (
     corruption,
     files,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdjango.archive import open_archive
+from raftdjango.formats.archive import open_archive
 from tests.support.harness import applied_index
 from tests.support.waiting import wait_until
 

@@ -27,10 +27,10 @@ from unittest import mock
 
 import django
 
-from raftdjango.archive import Archive, Timeline
-from raftdjango.archive.reader import TimelineSelector
-from raftdjango.entries import entry_pb2
-from raftdjango.fileio.locations import DirectoryLocation, StorageLocation
+from raftdjango.formats.archive import Archive, Timeline
+from raftdjango.formats.archive.reader import TimelineSelector
+from raftdjango.formats.entries import entry_pb2
+from raftdjango.utils.files.locations import DirectoryLocation, StorageLocation
 from tests.support.archive.s3 import S3Server
 from tests.support.harness import applied_index, dump
 from tests.support.waiting import wait_until

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from raftdjango.archive.writing import write_segment
+from raftdjango.formats.archive.writing import write_segment
 from raftdjango.hosting.deploy.cluster import restore_advice
 from raftdjango.node.problems import ProblemKind
 from tests.raftdjango.ops.databases import rows

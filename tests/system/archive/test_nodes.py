@@ -11,7 +11,7 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.archive import open_archive
+from raftdjango.formats.archive import open_archive
 from raftdjango.node.problems import ProblemKind
 from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.harness import Cluster

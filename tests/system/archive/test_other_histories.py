@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from raftdjango.archive import open_archive
+from raftdjango.formats.archive import open_archive
 from tests.raftdjango.ops.databases import rows
 from tests.support.harness import Cluster
 from tests.support.waiting import wait_until

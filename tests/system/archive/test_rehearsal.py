@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftdjango.archive import open_archive
+from raftdjango.formats.archive import open_archive
 from raftdjango.node.status.site_checks import reported_problems
 from tests.support.advice import await_health
 from tests.support.harness import STEADY, Cluster

@@ -11,8 +11,8 @@ from django.core.signals import request_finished, request_started
 from django.db import connections, transaction
 from django.test import RequestFactory
 
+from raftdjango.backends.node_client.callers import current_caller
 from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
-from raftdjango.client.callers import current_caller
 from raftdjango.consistency import local
 from tests.support.project.models import Account
 

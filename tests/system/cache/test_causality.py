@@ -3,12 +3,10 @@
 The cache and the channel layer use a separate database.
 """
 
-import shutil
-
 import pytest
 
-from tests.support.harness import ROOT, Cluster
-from tests.support.harness.releases import SUPPORTED, unpack
+from tests.support.harness import Cluster
+from tests.support.harness.releases import SUPPORTED, add_current_tests, unpack
 from tests.support.waiting import wait_until
 from tests.system.cache.lag import lagging, sync_cache
 
@@ -131,7 +129,7 @@ def test_readers_and_consumers_wait_for_the_new_price(cluster, tmp_path):
 @pytest.mark.needs("git")
 def test_the_cache_and_the_channel_layer_work_beside_an_earlier_release(cluster, tmp_path_factory):
     root = unpack(SUPPORTED[0], tmp_path_factory.mktemp("release"))
-    shutil.copytree(ROOT / "tests/system/cache", root / "tests/system/cache", dirs_exist_ok=True)
+    add_current_tests(root, "tests/system/cache")
     cluster.roots["n1"] = root
     start(cluster)
     old = cluster.worker("n1")

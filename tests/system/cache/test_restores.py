@@ -5,12 +5,11 @@ The project's settings are written by hand.
 
 import json
 import shlex
-import shutil
 
 import pytest
 
-from tests.support.harness import ROOT, Cluster
-from tests.support.harness.releases import SUPPORTED, unpack
+from tests.support.harness import Cluster
+from tests.support.harness.releases import SUPPORTED, add_current_tests, unpack
 from tests.system.cache.lag import lagging, sync_cache
 
 pytestmark = pytest.mark.cluster
@@ -105,7 +104,7 @@ def test_a_lagging_replica_and_an_earlier_release_keep_no_old_data(tmp_path, tmp
     with new_cluster(tmp_path, 2) as cluster:
         cluster.roots["n2"] = unpack(SUPPORTED[0], tmp_path_factory.mktemp("release"))
         package = "tests/system/cache"
-        shutil.copytree(ROOT / package, cluster.roots["n2"] / package, dirs_exist_ok=True)
+        add_current_tests(cluster.roots["n2"], package)
         cluster.start_and_migrate()
         cluster.add_replica("r1", "n1")
         old = cluster.worker("n2")

@@ -3,7 +3,6 @@
 The steps share one cluster to save time. The cluster begins on an earlier release.
 """
 
-import shutil
 import sqlite3
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -11,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.harness import ROOT, STEADY, Cluster, applied_index
-from tests.support.harness.releases import SUPPORTED, unpack
+from tests.support.harness.releases import SUPPORTED, add_current_tests, unpack
 from tests.support.harness.servers import running_redis
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.cache_libraries.site import PROTOCOLS, Site
@@ -25,7 +24,7 @@ LOGIN = "accounts/login/"
 @pytest.fixture
 def cluster(tmp_path, tmp_path_factory):
     previous = unpack(SUPPORTED[0], tmp_path_factory.mktemp("previous"))
-    shutil.copytree(HERE, previous / HERE.relative_to(ROOT), dirs_exist_ok=True)
+    add_current_tests(previous, HERE.relative_to(ROOT))
     settings = f"{__package__}.project.settings"
     with Cluster(tmp_path, django_settings=settings, COMMIT_TIMEOUT_S=60, **STEADY) as cluster:
         cluster.files.append("cache.sqlite3")

@@ -11,8 +11,8 @@ from django.db import transaction
 from django.http import HttpResponse
 from django.urls import path
 
-from raftdjango.admission import gate, lanes
-from raftdjango.client.waits import current_observer
+from raftdjango.backends.node_client.waits import current_observer
+from raftdjango.middleware.admission import gate, lanes
 from tests.support.waiting import wait_until
 
 lanes.WAITING_WRITES_MAX = 2

@@ -76,7 +76,7 @@ import django
 django.setup()
 from django.db import transaction
 from raftdjango.backends.sqlite3.idle import warning
-from raftdjango.client.callers import current_caller
+from raftdjango.backends.node_client.callers import current_caller
 from tests.support.project.models import Item
 
 warning.RELEASE_TIMEOUT_S = 0

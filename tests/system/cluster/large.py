@@ -18,8 +18,8 @@ from django.db import connection, models, transaction
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Repeat
 
-from raftdjango.machine import memory, transaction_memory
 from raftdjango.transaction import transaction_mode
+from raftdjango.utils import memory, transaction_memory
 
 NUMBERS = "WITH RECURSIVE n(i) AS (SELECT %s UNION ALL SELECT i + 1 FROM n WHERE i < %s)"
 FILLED_BYTES = 900_000

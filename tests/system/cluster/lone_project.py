@@ -85,8 +85,8 @@ def reset(status: int = 0) -> str:
 
 
 def interrupt_reset(function: str) -> str:
-    """Press Ctrl-C when `raftdjango reset` calls a function of `fileio.durable`."""
-    with mock.patch(f"raftdjango.fileio.durable.{function}", side_effect=KeyboardInterrupt):
+    """Press Ctrl-C when `raftdjango reset` calls a function of `utils.files.durable`."""
+    with mock.patch(f"raftdjango.utils.files.durable.{function}", side_effect=KeyboardInterrupt):
         return reset(status=130)
 
 

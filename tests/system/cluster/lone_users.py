@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.on_demand_files import claim, is_locked
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.on_demand_files import claim, is_locked
 from tests.support.harness.forked import ROOT
 from tests.support.harness.measuring import save_coverage
 from tests.support.waiting import TIMEOUT_S

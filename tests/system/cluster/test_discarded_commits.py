@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import sqlite3
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -11,7 +10,7 @@ import pytest
 
 from raftcore.storage import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
-from raftdjango.archive import open_archive
+from raftdjango.formats.archive import open_archive
 from tests.support.harness import (
     ROOT,
     STEADY,
@@ -35,8 +34,7 @@ SALES = [f"sale {number:02}" for number in range(20)]
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root = releases.unpack("0.8", tmp_path_factory.mktemp("previous"))
-    shutil.copytree(ROOT / HEAVY, root / HEAVY, ignore=shutil.ignore_patterns("__pycache__"))
-    return root
+    return releases.add_current_tests(root, HEAVY)
 
 
 @contextmanager

@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 import pytest
 import requests
 
-from raftdjango.data_dir import plain_peers
-from raftdjango.wire.authority import authority_certificates, node_key_pair
+from raftdjango.formats.data_dir import plain_peers
+from raftdjango.formats.wire.authority import authority_certificates, node_key_pair
 from tests.support.harness import ROOT, Cluster, free_ports, releases
 from tests.support.harness.relay import Relay
 from tests.support.waiting import TIMEOUT_S, wait_until

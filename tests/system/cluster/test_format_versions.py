@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from raftdjango.data_dir.identity import open_identity
+from raftdjango.formats.data_dir.identity import open_identity
 from tests.support.harness import Cluster
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.entries import TransferLeadership
+from raftdjango.formats.entries import TransferLeadership
 from tests.support.harness import STEADY, Cluster, free_ports
 from tests.support.node.nodes import command, member
 from tests.support.waiting import TIMEOUT_S, wait_until

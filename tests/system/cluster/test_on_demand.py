@@ -16,13 +16,18 @@ import pytest
 import requests
 from django.test import override_settings
 
-from raftdjango.client import starter
-from raftdjango.client.local_database import adoption_instructions
-from raftdjango.client.wakeups import WakeupConnection
+from raftdjango.backends.node_client import starter
+from raftdjango.backends.node_client.local_database import adoption_instructions
+from raftdjango.backends.node_client.wakeups import WakeupConnection
 from raftdjango.conf import Settings
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.on_demand_files import claim, is_locked, on_demand_port, read_report
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.on_demand_files import (
+    claim,
+    is_locked,
+    on_demand_port,
+    read_report,
+)
 from raftdjango.node.errors import StartupError
 from raftdjango.node.raft.opening import open_group
 from raftdjango.node.sole_member import check_logs
@@ -188,7 +193,7 @@ def test_files_can_be_copied_and_moved_as_soon_as_the_last_process_has_exited(
 def test_open_transaction_can_commit_after_the_process_has_left(project: Project) -> None:
     user = project.user()
     assert user.call("create_table() or transaction.set_autocommit(False) or write()") is None
-    user.call("sys.modules['raftdjango.client.starter']._leave_raftnode()")
+    user.call("sys.modules['raftdjango.backends.node_client.starter']._leave_raftnode()")
     assert not project.is_running()
     # An exit handler that the project's settings have registered runs after raftdjango's handler.
     assert user.call("transaction.commit() or count()") == 1

@@ -23,9 +23,9 @@ import pytest
 import requests
 from django.db import OperationalError
 
-from raftdjango.client.socket import SocketClient
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.entries import FORMAT_VERSION, ApplyResultKind
+from raftdjango.formats.entries import FORMAT_VERSION, ApplyResultKind
 from tests.support.harness import ROOT, Process, free_ports
 from tests.support.harness.forked import run_module
 from tests.support.harness.measuring import save_coverage

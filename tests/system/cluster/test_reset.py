@@ -9,8 +9,8 @@ from contextlib import closing
 import pytest
 
 from raftdjango.conf import RESERVED_FOR
-from raftdjango.data_dir.on_demand_files import claim
-from raftdjango.data_dir.replica_marker import mark_as_replica
+from raftdjango.formats.data_dir.on_demand_files import claim
+from raftdjango.formats.data_dir.replica_marker import mark_as_replica
 from tests.support.harness.ports import free_ports
 from tests.support.waiting import wait_until
 from tests.system.cluster import lone_users

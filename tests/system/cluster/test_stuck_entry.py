@@ -12,8 +12,8 @@ from contextlib import closing, contextmanager
 import pytest
 import requests
 
-from raftdjango.entries import Pins, Statement, WriteSet
 from raftdjango.exceptions import CommitUncertain
+from raftdjango.formats.entries import Pins, Statement, WriteSet
 from tests.support.harness import Cluster
 from tests.support.harness.worker import WorkerError
 from tests.support.node.nodes import command

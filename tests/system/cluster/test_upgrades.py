@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.wire.releases import (
+from raftdjango.formats.wire.releases import (
     OLDEST_SUPPORTED,
     describe_old_app_release,
     describe_old_release,

@@ -1,6 +1,6 @@
 """Applications keep working after losing the write lock's holder, the leader or the majority.
 
-`tests/raftdjango/write_lock` tests the nodes' side of these cases, with the holder on each kind of
+`tests/raftdjango/node/write_lock` tests the nodes' side of these cases, with the holder on each kind of
 machine.
 """
 

@@ -36,7 +36,7 @@ class Migration(migrations.Migration):
 """
 NEW_IMAGE = 'INSTALLED_APPS += ["shop"] if os.environ.get("OUTCOME") else []\n'
 SHORT_WATCH = """
-from raftdjango.archive import markers
+from raftdjango.formats.archive import markers
 markers.REFRESH_INTERVAL_S = 1
 markers.WATCH_S = 3
 """

@@ -7,15 +7,15 @@ from uuid import uuid4
 
 import pytest
 
-from raftdjango.archive import Archive
-from raftdjango.fileio.locations import DirectoryLocation
+from raftdjango.formats.archive import Archive
+from raftdjango.utils.files.locations import DirectoryLocation
 from tests.support.waiting import wait_until
 from tests.system.container_repairs.site import Site
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 SETTINGS = """
-from raftdjango.archive import ArchiveError, markers, writing
+from raftdjango.formats.archive import ArchiveError, markers, writing
 
 markers.REFRESH_INTERVAL_S = 2
 markers.WATCH_S = 6

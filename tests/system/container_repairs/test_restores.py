@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 from django.core import signing
 
-from raftdjango.hosting.raftsite.import_files import SESSION_SALT
+from raftdjango.hosting.over_ssh.import_files import SESSION_SALT
 from tests.support.waiting import wait_until
 from tests.system.container_repairs.site import Site
 

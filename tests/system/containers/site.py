@@ -41,7 +41,7 @@ SHORT_WATCH = """
 import os
 
 if os.environ.get("SHORT_WATCH"):
-    from raftdjango.archive import markers
+    from raftdjango.formats.archive import markers
 
     markers.REFRESH_INTERVAL_S = 6
     markers.WATCH_S = 18

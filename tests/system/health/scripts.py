@@ -20,10 +20,9 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 from django.utils import timezone
 
-from raftdjango.archive import open_archive
 from raftdjango.celery.models import QueuedTask
 from raftdjango.conf import get_settings
-from raftdjango.machine.wall_clock import wall_time
+from raftdjango.formats.archive import open_archive
 from raftdjango.node.status.audit_trail.files import new_event
 from raftdjango.ops.alerts import monitor, recorder
 from raftdjango.ops.alerts.policy import Schedule
@@ -33,6 +32,7 @@ from raftdjango.ops.health.audit_trail import submit
 from raftdjango.ops.health.backup_age import BACKUP_AGE_MAX_S, BACKUPS_EXPECTED
 from raftdjango.ops.health.untaken_tasks import OVERDUE_S
 from raftdjango.ops.parallel import start_threads
+from raftdjango.utils.wall_clock import wall_time
 from tests.raftdjango.ops.health.certificates import self_signed
 from tests.support.waiting import TIMEOUT_S, wait_until
 

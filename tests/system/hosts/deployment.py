@@ -15,7 +15,7 @@ from pathlib import Path
 import requests
 from cryptography import x509
 
-from raftdjango.archive import open_archive
+from raftdjango.formats.archive import open_archive
 from tests.system.hosts import network
 from tests.system.hosts.authority import ROOT_CERTIFICATE
 from tests.system.hosts.checkout import Checkout

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftdjango.wire.releases import OLDEST_SUPPORTED
+from raftdjango.formats.wire.releases import OLDEST_SUPPORTED
 from tests.system.hosts import image, shop
 from tests.system.hosts.deployment import BalancedSite, current_release
 from tests.system.hosts.lab import Lab

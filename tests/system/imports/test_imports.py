@@ -18,8 +18,8 @@ NEVER_NEEDED = {
     "cryptography",
     "h11",
     "raftcore",
-    "raftdjango.api",
-    "raftdjango.archive",
+    "raftdjango.ops.api",
+    "raftdjango.formats.archive",
     "raftdjango.hosting.deploy.config",
     "raftdjango.node",
     "requests",
@@ -27,7 +27,7 @@ NEVER_NEEDED = {
     "urllib3",
     "uvloop",
 }
-NEEDED_ONLY_IN_TESTS = {"raftdjango.applier", "raftdjango.write_lock"}
+NEEDED_ONLY_IN_TESTS = {"raftdjango.node.applier", "raftdjango.node.write_lock"}
 ALLOWED_OPS = {"raftdjango.ops", "raftdjango.ops.health", "raftdjango.ops.health.queues"}
 """The admin's task list needs these modules for the queue sizes.
 
@@ -35,7 +35,7 @@ They import no other part of `raftdjango.ops`.
 """
 OPTIONAL = {
     "channels",
-    "raftdjango.admission",
+    "raftdjango.middleware.admission",
     "raftdjango.cache",
     "raftdjango.celery",
     "raftdjango.channels",
@@ -87,7 +87,7 @@ def assert_lean(modules, unneeded):
 def test_application_process_does_not_import_the_raftnode(cluster, process):
     modules = modules_of(cluster, *process.split())
     assert_lean(modules, NEVER_NEEDED | NEEDED_ONLY_IN_TESTS)
-    assert process == "manage migrate" or "raftdjango.migration_analysis" not in modules
+    assert process == "manage migrate" or "raftdjango.integration.migration_analysis" not in modules
 
 
 @pytest.mark.parametrize("process", ["manage check --deploy", "manage migrate", "web"])

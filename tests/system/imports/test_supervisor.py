@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.data_dir import layout
+from raftdjango.formats.data_dir import layout
 from tests.support.waiting import wait_until
 from tests.system.container_repairs.site import Site
 
@@ -13,14 +13,14 @@ pytestmark = pytest.mark.cluster
 
 NEVER_NEEDED = {
     "raftcore.storage",
-    "raftdjango.api",
-    "raftdjango.applier",
+    "raftdjango.ops.api",
+    "raftdjango.node.applier",
     "raftdjango.hosting.deploy.config",
     "raftdjango.node.context",
     "raftdjango.node.database",
     "raftdjango.node.raft",
     "raftdjango.cli.operation",
-    "raftdjango.write_lock",
+    "raftdjango.node.write_lock",
 }
 SETTINGS = """
 import signal, sys

@@ -9,7 +9,7 @@ import sysconfig
 import venv
 from pathlib import Path
 
-from raftdjango.data_dir.on_demand_files import claim
+from raftdjango.formats.data_dir.on_demand_files import claim
 from tests import ROOT
 
 

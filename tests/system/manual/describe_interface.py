@@ -34,7 +34,7 @@ def setting_lines() -> Iterator[str]:
 
 
 def parser_lines(name: str, parser: argparse.ArgumentParser, djangos: set[str]) -> Iterator[str]:
-    from raftdjango.management.removed import Removed
+    from raftdjango.cli.removed import Removed
 
     positions = [action for action in parser._actions if not action.option_strings]
     if any(isinstance(action, Removed) for action in positions):
@@ -82,7 +82,7 @@ def console_script_lines() -> Iterator[str]:
 
 
 def route_lines() -> Iterator[str]:
-    from raftdjango.api.urls import urlpatterns
+    from raftdjango.ops.api.urls import urlpatterns
 
     for route in urlpatterns:
         path = re.sub(r"<.*?>", "*", str(route.pattern))
@@ -93,7 +93,7 @@ def route_lines() -> Iterator[str]:
 
 
 def metric_lines() -> Iterator[str]:
-    from raftdjango.api import metrics
+    from raftdjango.ops.api import metrics
 
     deprecated = getattr(metrics, "DEPRECATED", ())  # This script also describes release 0.9.
     for metric in (*metrics.METRICS, *deprecated, *metrics.SITE, *metrics.QUEUES):

@@ -11,8 +11,8 @@ from django.core.management import BaseCommand, load_command_class
 from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.operation import Operation
 from raftdjango.cli.parser import Parser
-from raftdjango.messages.advice import FOR_ONE_MACHINE
 from raftdjango.ops.dialog import Dialog
+from raftdjango.utils.advice import FOR_ONE_MACHINE
 from tests import ROOT
 
 CLI_PAGE = (ROOT / "docs/ref/cli.md").read_text()

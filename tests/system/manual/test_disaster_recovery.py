@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.archive import Archive
-from raftdjango.fileio.locations import StorageLocation
+from raftdjango.formats.archive import Archive
+from raftdjango.utils.files.locations import StorageLocation
 from tests.raftdjango.ops.databases import rows, stock_database
 from tests.support.archive.s3 import S3Server
 from tests.support.harness import STEADY, Cluster

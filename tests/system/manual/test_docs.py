@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from raftdjango import exceptions
-from raftdjango.api.urls import urlpatterns
-from raftdjango.manual.topics import Manual
 from raftdjango.node.problems import ProblemKind, manual_entry
+from raftdjango.ops.api.urls import urlpatterns
+from raftdjango.utils.manual.topics import Manual
 from tests import ROOT
 
 DOCS = ROOT / "docs"
@@ -55,7 +55,7 @@ def test_the_pages_that_the_code_names_exist() -> None:
 
 
 def syntax_nodes(pattern: str) -> list[ast.AST]:
-    """Return the syntax nodes of the modules that match the pattern, except those of `manual/`."""
+    """Return the syntax nodes of the modules that match the pattern, except those of `utils/manual/`."""
     files = [file for file in ROOT.glob("raftdjango/**/*.py") if file.parent.name != "manual"]
     sources = [source for file in files if re.search(pattern, source := file.read_text())]
     return [node for source in sources for node in ast.walk(ast.parse(source))]

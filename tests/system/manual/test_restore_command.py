@@ -8,11 +8,11 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from raftdjango.archive import open_archive
-from raftdjango.hosting.raftsite import import_files, restore_steps
-from raftdjango.hosting.raftsite.operating import SiteServices
+from raftdjango.formats.archive import open_archive
+from raftdjango.hosting.over_ssh import import_files, restore_steps
+from raftdjango.hosting.over_ssh.operating import SiteServices
 from tests.raftdjango.cli.script import raftdjango
-from tests.raftdjango.hosting.raftsite import machines
+from tests.raftdjango.hosting.over_ssh import machines
 from tests.support.harness import ROOT, Cluster
 from tests.support.waiting import wait_until
 

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from raftdjango import __version__
-from raftdjango.manual.pages import page_files
+from raftdjango.utils.manual.pages import page_files
 from tests import ROOT
 from tests.support.harness.releases import COMMITS
 

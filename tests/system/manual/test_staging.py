@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.archive import open_archive
+from raftdjango.formats.archive import open_archive
 from tests.support.harness import Cluster
 from tests.support.waiting import wait_until
 from tests.system.cluster.writers import Writers

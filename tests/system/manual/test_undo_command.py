@@ -8,9 +8,9 @@ from functools import partial
 
 import pytest
 
-from raftdjango.archive import open_archive
+from raftdjango.formats.archive import open_archive
 from tests.raftdjango.cli.script import raftdjango
-from tests.raftdjango.hosting.raftsite.machines import start_hosts
+from tests.raftdjango.hosting.over_ssh.machines import start_hosts
 from tests.support.harness import ROOT, Cluster
 from tests.support.waiting import wait_until
 

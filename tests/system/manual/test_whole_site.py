@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.archive import open_archive
 from raftdjango.cli.commands import backup as backup_command
-from raftdjango.hosting.raftsite import import_files
-from tests.raftdjango.hosting.raftsite import machines
+from raftdjango.formats.archive import open_archive
+from raftdjango.hosting.over_ssh import import_files
+from tests.raftdjango.hosting.over_ssh import machines
 from tests.support.harness import ROOT, Cluster
 from tests.support.waiting import wait_until
 

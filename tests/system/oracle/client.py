@@ -16,7 +16,6 @@ from contextlib import (
 )
 from contextvars import ContextVar
 from dataclasses import replace
-from importlib.util import find_spec
 from random import Random
 from typing import Any
 from unittest import mock
@@ -26,19 +25,19 @@ from django.db import connection
 from django.db.transaction import atomic
 from django.test import override_settings
 
-from raftdjango import transaction
+from raftdjango import __version__, transaction
+from raftdjango.backends.node_client.own_writes import recording
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.backends.sqlite3 import executor, large_inserts, modes
 from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S
 from raftdjango.backends.sqlite3.write_lock import WriteLock
-from raftdjango.client.own_writes import recording
-from raftdjango.client.socket import SocketClient
 from raftdjango.conf import get_settings
 from raftdjango.consistency import last_write, linearizable
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.entries import ChangeWhere, WriteSet, decode_command
 from raftdjango.exceptions import NotReplicable
+from raftdjango.formats.data_dir.replica_marker import is_replica
+from raftdjango.formats.entries import ChangeWhere, WriteSet, decode_command
+from raftdjango.formats.wire.commit_token import CommitToken
 from raftdjango.models import Outcome
-from raftdjango.wire.commit_token import CommitToken
 from tests.support.waiting import TIMEOUT_S
 from tests.system.oracle import schema
 from tests.system.oracle.faults import STALL_S, Faults
@@ -61,7 +60,7 @@ SETTINGS: dict[str, dict[str, float]] = {
 }
 TIMEOUTS_S = {"none": HOLD_LIMIT_S, "yields": HOLD_LIMIT_S, "lock": STALL_S - 0.05, "kill": 5}
 """The value of `OPTIONS["timeout"]`, and the time that a holder may be idle, by fault level."""
-IS_EARLIER_RELEASE = find_spec("raftdjango.client.work") is None
+IS_EARLIER_RELEASE = __version__.startswith("0.9.")
 """Release 0.9 may read stale data with the default settings."""
 _open_blocks = ExitStack()
 _before_proposal: ContextVar[Callable[[bytes, bytes], None]] = ContextVar("before_proposal")

@@ -7,7 +7,7 @@ from typing import Any
 from unittest import mock
 
 from raftdjango.backends.sqlite3 import history, keys, proposer
-from raftdjango.entries import WriteSet
+from raftdjango.formats.entries import WriteSet
 
 
 def no_reads() -> None:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from pathlib import Path
-from shutil import copytree, ignore_patterns
 
-from tests.support.harness import ROOT, releases
+from tests.support.harness import releases
 
 
 def unpack_previous_release(release: str, directory: Path) -> Path:
@@ -13,8 +12,4 @@ def unpack_previous_release(release: str, directory: Path) -> Path:
     root = directory / "previous"
     root.mkdir()
     releases.unpack(release, root)
-    for package in ("tests/system/oracle", "tests/system/workloads"):
-        copytree(
-            ROOT / package, root / package, ignore=ignore_patterns("*.pyc"), dirs_exist_ok=True
-        )
-    return root
+    return releases.add_current_tests(root, "tests/system/oracle", "tests/system/workloads")

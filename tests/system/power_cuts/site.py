@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raftdjango.archive import open_archive
+from raftdjango.formats.archive import open_archive
 from tests.support.harness import Process, Worker, applied_index
 from tests.support.harness.cluster import REPORT_POLL_S
 from tests.support.harness.databases import recovered

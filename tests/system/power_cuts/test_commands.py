@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.entries import Pins, Statement, WriteSet
 from raftdjango.exceptions import CommitUncertain
+from raftdjango.formats.entries import Pins, Statement, WriteSet
 from tests.support.node.nodes import command
 from tests.support.waiting import wait_until
 from tests.system.cluster.endless_statement import ENDLESS

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from raftdjango.applier.database import open_snapshot
+from raftdjango.node.applier.database import open_snapshot
 from raftdjango.node.database import syncing
 from raftdjango.node.raft import compaction
 from tests.support.node.nodes import make_table, run_sql

@@ -6,19 +6,19 @@ from contextlib import closing
 import pytest
 from django.core.files.storage import FileSystemStorage
 
-from raftdjango.applier import Applier, open_database
-from raftdjango.applier.restoring import with_system_tables
-from raftdjango.applier.schema_cache import SchemaCache
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.data_dir.database_marker import record_database
-from raftdjango.data_dir.replica_marker import mark_as_replica
-from raftdjango.fileio import durable
-from raftdjango.fileio.locations import DirectoryLocation, LocalStorageLocation
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.formats.data_dir.database_marker import record_database
+from raftdjango.formats.data_dir.replica_marker import mark_as_replica
+from raftdjango.node.applier import Applier, open_database
+from raftdjango.node.applier.restoring import with_system_tables
+from raftdjango.node.applier.schema_cache import SchemaCache
 from raftdjango.node.replica.clusters import Lineage
 from raftdjango.node.startup_checks import remove_stop_index
 from raftdjango.node.status.audit_trail.files import new_event, read_all_events, submit_event
 from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
+from raftdjango.utils.files import durable
+from raftdjango.utils.files.locations import DirectoryLocation, LocalStorageLocation
 
 
 def storage(root):

@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.fileio.durable import write_atomically
+from raftdjango.utils.files.durable import write_atomically
 from tests import ROOT
 from tests.support.waiting import wait_until
 from tests.system.power_cuts.boot import BOOT_ID, enter

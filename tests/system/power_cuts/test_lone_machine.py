@@ -4,7 +4,7 @@ import json
 import sqlite3
 from contextlib import closing
 
-from raftdjango.data_dir import layout
+from raftdjango.formats.data_dir import layout
 from tests.support.waiting import wait_until
 from tests.system.power_cuts.cluster import PowerCluster
 

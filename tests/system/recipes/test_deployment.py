@@ -10,8 +10,8 @@ from functools import partial
 
 import pytest
 
+from raftdjango.formats.wire.authority import node_key_pair
 from raftdjango.hosting.proxy.routing import HEALTH_TIMEOUT
-from raftdjango.wire.authority import node_key_pair
 from tests.raftdjango.ops.databases import rows
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.recipes.machines import HOME, OUTSIDE, PATH, Machine, Network, Sandbox, Service

@@ -52,8 +52,7 @@ def sources(release: str, directory: Path, limits: dict[str, str]) -> Path:
     """Unpack a release and add the project. Lower its limits so that small writes reach them."""
     directory.mkdir()
     releases.unpack(release, directory)
-    project = "tests/system/releases/shop"
-    shutil.copytree(ROOT / project, directory / project, dirs_exist_ok=True)
+    releases.add_current_tests(directory, "tests/system/releases/shop")
     shutil.copy(ROOT / "tests/support/harness/worker_main.py", directory / "tests/support/harness")
     unpatched = set(limits)
     for path in directory.glob("raft*/**/*.py"):

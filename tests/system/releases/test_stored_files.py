@@ -9,8 +9,8 @@ import pytest
 
 from raftcore.storage import WriteAheadLog
 from raftcore.types import EntryKind
-from raftdjango.applier import Applier, LogEntry, open_database
-from raftdjango.entries import decode_apply_result
+from raftdjango.formats.entries import decode_apply_result
+from raftdjango.node.applier import Applier, LogEntry, open_database
 from tests.support.harness import Cluster, applied_index, dump
 from tests.support.harness.releases import COMMITS
 from tests.support.waiting import wait_until

@@ -5,7 +5,7 @@ import re
 from collections import Counter
 from pathlib import Path
 
-from raftdjango.archive import open_archive
+from raftdjango.formats.archive import open_archive
 from tests.support.harness import Cluster
 from tests.support.waiting import wait_until
 

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.fileio.temporary import DIRECTORY_VARIABLES
+from raftdjango.utils.files.temporary import DIRECTORY_VARIABLES
 
 
 def pytest_collection_modifyitems(items):

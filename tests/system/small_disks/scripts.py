@@ -15,7 +15,7 @@ from django.http import HttpResponse
 from django.test import RequestFactory
 from django.urls import path
 
-from raftdjango.admission.gate import RequestGate
+from raftdjango.middleware.admission.gate import RequestGate
 from raftdjango.web import asgi, wsgi
 
 MIB = 1 << 20

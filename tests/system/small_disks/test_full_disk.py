@@ -9,15 +9,15 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.fileio import temporary
-from raftdjango.fileio.locations import StorageLocation
-from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups import paths, storage
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.replay import replay_to
 from raftdjango.ops.errors import OutOfSpace
+from raftdjango.utils.files import temporary
+from raftdjango.utils.files.locations import StorageLocation
+from raftdjango.utils.files.progress import no_progress
 from raftdjango.web.downloads import ASGIDownload, WSGIDownload
-from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.node.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop
 from tests.system.power_cuts import linux
 from tests.system.small_disks import scripts

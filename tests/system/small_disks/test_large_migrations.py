@@ -9,8 +9,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from raftdjango.manual.topics import Manual
-from tests import ROOT
+from raftdjango.utils.manual.topics import Manual
 from tests.support.harness import Cluster, WorkerError, releases
 from tests.support.waiting import wait_until
 from tests.system.power_cuts import linux
@@ -249,7 +248,7 @@ def test_a_member_of_the_previous_release_is_considered(tmp_path, tmp_path_facto
     with Site(tmp_path, 2) as site:
         root = releases.unpack(releases.SUPPORTED[0], tmp_path_factory.mktemp("release"))
         package = "tests/system/small_disks/books"
-        shutil.copytree(ROOT / package, root / package, dirs_exist_ok=True)
+        releases.add_current_tests(root, package)
         site.roots["n2"] = root
         worker = site.populate()
         site.leave_free("n2", LOW_MIB)

@@ -12,10 +12,10 @@ from django.core.files.storage import default_storage
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 
+from raftdjango.backends.node_client.origins import originating
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.client.origins import originating
-from raftdjango.entries.origins import OriginKind
-from raftdjango.management.terminal import Terminal
+from raftdjango.cli.terminal import Terminal
+from raftdjango.formats.entries.origins import OriginKind
 from raftdjango.ops.undo import writing
 from raftdjango.storage import tables
 from tests.system.undo.models import Comment, Ticket

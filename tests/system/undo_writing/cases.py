@@ -18,9 +18,9 @@ from django.db import connections, transaction
 from django.db.models import Value
 from django.db.models.functions import Concat
 
+from raftdjango.backends.node_client.origins import originating
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.client.origins import originating
-from raftdjango.entries.origins import OriginKind
+from raftdjango.formats.entries.origins import OriginKind
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import read_audit_trail
 from raftdjango.ops.history.changes import ChangeId

@@ -11,8 +11,8 @@ from django.apps import AppConfig
 from django.conf import settings
 from django.db import DatabaseError, connections
 
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.backends.sqlite3.read_waits import ReadWaiter
-from raftdjango.client.socket import SocketClient
 from raftdjango.conf import replicated_aliases
 from tests.support.shop.notes import note
 

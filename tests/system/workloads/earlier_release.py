@@ -5,9 +5,9 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from raftdjango.wire.releases import OLDEST_SUPPORTED
+from raftdjango.formats.wire.releases import OLDEST_SUPPORTED
 from tests.support.harness.forked import ROOT
-from tests.support.harness.releases import unpack
+from tests.support.harness.releases import add_moved_packages, unpack
 
 WITHOUT_WAITS = "0.8"
 """The last release in which only requests wait, and any browser's safe requests are exempt."""
@@ -18,6 +18,7 @@ def unpack_with_current_tests(release: str, directory: Path) -> Path:
     root = unpack(release, directory)
     shutil.rmtree(root / "tests")
     (root / "tests").symlink_to(ROOT / "tests")
+    add_moved_packages(root)
     # These tests run only the application processes of the release. Today's raftnodes understand
     # their requests, but would reject their version.
     package = root / "raftdjango/__init__.py"

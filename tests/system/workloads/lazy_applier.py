@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from raftdjango.client.socket import SocketClient
+from raftdjango.backends.node_client.socket import SocketClient
 
 DIRECTORY = "lazy applier"
 """Exists while the machine is lazy, and contains a file for each call in progress."""
@@ -62,7 +62,9 @@ def _announcing(call: Callable[..., Any], machine: Path) -> Callable[..., Any]:
 
 
 def _delay_entries(directory: Path) -> None:
-    from raftdjango.applier import Applier  # Application processes must not import the applier.
+    from raftdjango.node.applier import (
+        Applier,  # Application processes must not import the applier.
+    )
 
     apply_inline = Applier.apply_inline
     apply_batch = Applier.apply_batch

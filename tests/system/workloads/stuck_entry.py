@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from contextlib import closing, suppress
 
-from raftdjango.entries import Pins, Statement, WriteSet
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.formats.entries import Pins, Statement, WriteSet
 from tests.support.node.nodes import command
 from tests.support.waiting import wait_until
 from tests.system.workloads.cluster import WorkloadCluster

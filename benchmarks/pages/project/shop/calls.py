@@ -6,7 +6,7 @@ from typing import Any
 
 from django.http import HttpRequest, HttpResponse
 
-from raftdjango.client.stream import Stream
+from raftdjango.backends.node_client.stream import Stream
 
 View = Callable[[HttpRequest], HttpResponse]
 

@@ -34,8 +34,8 @@ from demo_site.layout import (
 )
 from demo_site.processes import ProcessList, find_manually_started, terminate, wait_for_exit
 from demo_site.supervisor import Child, Supervisor, child_environment
-from raftdjango.data_dir.layout import SET_ASIDE_DIR
-from raftdjango.data_dir.lock import exited_after_removal
+from raftdjango.formats.data_dir.layout import SET_ASIDE_DIR
+from raftdjango.formats.data_dir.lock import exited_after_removal
 
 if TYPE_CHECKING:
     from collections.abc import Callable

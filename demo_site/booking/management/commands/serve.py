@@ -20,7 +20,7 @@ from demo_site.discovery import responder
 from demo_site.layout import current_layout, demo_directory
 from demo_site.processes import SITE_FILE, register_process
 from demo_site.web_server import Handler, Server, StaticFiles
-from raftdjango.client.socket import SocketClient
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import ReplicationError
 

@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.db.backends.sqlite3 import base
 
-from raftdjango.entries import ChangeWhere
-from raftdjango.sql import casts
-from raftdjango.sql.determinism import (
+from raftdjango.formats.entries import ChangeWhere
+from raftdjango.formats.sql import casts
+from raftdjango.formats.sql.determinism import (
     SQL_LENGTH_MAX,
     are_deterministic_parameters,
     parse_deterministic_change,
 )
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.values import converts_exactly, evaluate, to_number
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.values import converts_exactly, evaluate, to_number
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
-    from raftdjango.entries import Row, Value
-    from raftdjango.sql.determinism import RowExpression
+    from raftdjango.formats.entries import Row, Value
+    from raftdjango.formats.sql.determinism import RowExpression
 
 # Column affinities, grouped by how SQLite converts the values stored in the column.
 _NUMERIC_AFFINITY = "INTEGER or NUMERIC"

@@ -15,16 +15,16 @@ from itertools import cycle
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftdjango.backends.sqlite3.cursor import BlindResult
-from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate
-from raftdjango.sql.determinism import is_literal
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.tokenizer import TokenKind, tokenize
-from raftdjango.sql.values import fetched_value, to_number, with_numbers
+from raftdjango.formats.entries import BlindDelete, BlindInsert, BlindUpdate
+from raftdjango.formats.sql.determinism import is_literal
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.tokenizer import TokenKind, tokenize
+from raftdjango.formats.sql.values import fetched_value, to_number, with_numbers
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.cursor import UserStatement
-    from raftdjango.entries import ApplyResult, Row
+    from raftdjango.formats.entries import ApplyResult, Row
 
 
 def _may_convert_float_to_text(spec: TableSpec, positions: tuple[int, ...], values: Row) -> bool:

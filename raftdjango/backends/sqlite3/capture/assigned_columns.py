@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import JournalRow
-    from raftdjango.entries import Row
+    from raftdjango.formats.entries import Row
 
     _GatheredRow = tuple[int | None, str, Row | list[int]]
 

@@ -18,16 +18,16 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.backends.sqlite3.capture import pragmas
 from raftdjango.backends.sqlite3.capture.project_triggers import ProjectTriggers
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.virtual_tables import DETERMINISTIC_MODULES
-from raftdjango.system_tables.schema import PREFIX
-from raftdjango.system_tables.statistics import analyzes_own_table
+from raftdjango.formats.sql.virtual_tables import DETERMINISTIC_MODULES
+from raftdjango.formats.system_tables.schema import PREFIX
+from raftdjango.formats.system_tables.statistics import analyzes_own_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from contextlib import AbstractContextManager
     from typing import Self
 
-    from raftdjango.entries import Table
+    from raftdjango.formats.entries import Table
 
 JOURNAL = "raftdjango_journal"
 CHANGED_ROWS = "raftdjango_changed_rows"

@@ -21,7 +21,8 @@ from raftdjango.backends.sqlite3.capture.triggers import (
     REPLACING,
     STATEMENT,
 )
-from raftdjango.entries import (
+from raftdjango.exceptions import NotReplicable
+from raftdjango.formats.entries import (
     ChangeWhere,
     Delete,
     Insert,
@@ -36,10 +37,9 @@ from raftdjango.entries import (
     row_digest,
     unpack_row,
 )
-from raftdjango.entries.packed import PackedOperations
-from raftdjango.entries.row_statements import row_statement
-from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.raw_text import RawText
+from raftdjango.formats.entries.packed import PackedOperations
+from raftdjango.formats.entries.row_statements import row_statement
+from raftdjango.formats.sql.raw_text import RawText
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

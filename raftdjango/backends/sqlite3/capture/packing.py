@@ -17,22 +17,22 @@ from typing import TYPE_CHECKING
 
 from django.db import OperationalError
 
+from raftdjango.backends.node_client import INTERRUPTED
 from raftdjango.backends.sqlite3.capture.journal import operations
 from raftdjango.backends.sqlite3.capture.triggers import DELETED, INSERTED, UNCAPTURED, PackedRows
-from raftdjango.client import INTERRUPTED
-from raftdjango.entries import ChangeWhere
-from raftdjango.entries.packed import PackedOperations, pack
 from raftdjango.exceptions import TransactionTooLarge
-from raftdjango.machine import transaction_memory
-from raftdjango.machine.allocator import release_free_memory
+from raftdjango.formats.entries import ChangeWhere
+from raftdjango.formats.entries.packed import PackedOperations, pack
+from raftdjango.utils import transaction_memory
+from raftdjango.utils.allocator import release_free_memory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
+    from raftdjango.backends.node_client import NodeClient
     from raftdjango.backends.sqlite3.capture.triggers import Capture, Journal
-    from raftdjango.client import NodeClient
-    from raftdjango.entries import Operation
-    from raftdjango.entries.packed import Part
+    from raftdjango.formats.entries import Operation
+    from raftdjango.formats.entries.packed import Part
 
 UNPACKED_BYTES_MAX = 1024 * 1024
 """Maximum number of bytes by which the journal may grow before it is packed.

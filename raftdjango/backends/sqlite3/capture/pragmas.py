@@ -13,8 +13,8 @@ import sqlite3
 from contextlib import closing
 from functools import cache, lru_cache
 
-from raftdjango.messages.advice import EACH, instruction
-from raftdjango.sql.quoting import quote
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.utils.advice import EACH, instruction
 
 logger = logging.getLogger("raftdjango.backends")
 

@@ -22,22 +22,22 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.create_trigger import CreateTrigger
-from raftdjango.sql.pinning import (
+from raftdjango.formats.sql.create_trigger import CreateTrigger
+from raftdjango.formats.sql.pinning import (
     IS_PLAIN_CONNECTION_SQL,
     TIME_AND_RANDOM_FUNCTIONS,
     nondeterminism_reason,
 )
-from raftdjango.sql.schema import objects
-from raftdjango.sql.tokenizer import functions_and_collations, tokenize
-from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
+from raftdjango.formats.sql.schema import objects
+from raftdjango.formats.sql.tokenizer import functions_and_collations, tokenize
+from raftdjango.formats.sql.virtual_tables import shadow_tables, virtual_tables
 
 if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterable, Sequence
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
-    from raftdjango.sql.schema import SchemaObject
+    from raftdjango.formats.sql.schema import SchemaObject
 
 FORMAT_VERSION = 2
 """The first format version in which all nodes can apply writes to tables that have triggers."""

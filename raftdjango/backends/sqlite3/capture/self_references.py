@@ -20,14 +20,14 @@ from raftdjango.backends.sqlite3.capture.triggers import (
     OLD,
     STATEMENT,
 )
-from raftdjango.entries import row_digest
+from raftdjango.formats.entries import row_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import JournalRow
-    from raftdjango.entries import Row, Table
+    from raftdjango.formats.entries import Row, Table
 
     RowId = tuple[str, Row]
 

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
-from raftdjango.entries import Table
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql import schema
-from raftdjango.sql.create_trigger import CreateTrigger
-from raftdjango.sql.quoting import quote
+from raftdjango.formats.entries import Table
+from raftdjango.formats.sql import schema
+from raftdjango.formats.sql.create_trigger import CreateTrigger
+from raftdjango.formats.sql.quoting import quote
 
 if TYPE_CHECKING:
     import sqlite3

@@ -32,20 +32,20 @@ from raftdjango.backends.sqlite3.capture.project_triggers import (
     replaces_rows,
 )
 from raftdjango.backends.sqlite3.capture.table_specs import TableSpec, read_spec
-from raftdjango.entries import pack_row
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql import schema
-from raftdjango.sql.pinning import Pinning
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.raw_text import read_any_text
-from raftdjango.sql.values import INTEGER_MAX
+from raftdjango.formats.entries import pack_row
+from raftdjango.formats.sql import schema
+from raftdjango.formats.sql.pinning import Pinning
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.raw_text import read_any_text
+from raftdjango.formats.sql.values import INTEGER_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Mapping, MutableSequence, Sequence
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
-    from raftdjango.entries import Pins, Row, Table, Value
-    from raftdjango.entries.packed import Part
+    from raftdjango.formats.entries import Pins, Row, Table, Value
+    from raftdjango.formats.entries.packed import Part
 
     JournalRow = tuple[int | None, str, Row]
     """A journal row, consisting of the table's spec number, the kind of row, and the values."""

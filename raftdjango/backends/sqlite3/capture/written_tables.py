@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from functools import lru_cache
 
-from raftdjango.client import callers
+from raftdjango.backends.node_client import callers
 
 CALLERS_MAX = 1000
 TABLES_MAX = 12

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 DISPATCHERS = ("django.core.handlers", "django.core.management", "django.tasks", "celery.app.trace")
 """The modules that call views, middleware, commands and tasks."""
 CONCURRENCY_LIBRARIES = ("asgiref", "eventlet", "gevent")
-WRAPPERS = ("raftdjango.middleware", "raftdjango.patches", "raftdjango.transaction")
+WRAPPERS = ("raftdjango.middleware", "raftdjango.integration.patches", "raftdjango.transaction")
 """The parts of raftdjango that call other code on the project's behalf."""
 _STANDARD_LIBRARY = f"{PurePath(os.__file__).parent}{os.sep}"
 

@@ -12,13 +12,13 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.backends.sqlite3.idle import lines, stacks, warning
-from raftdjango.client.socket import SocketClient
-from raftdjango.wire.application_pb2 import LockEvent
+from raftdjango.formats.wire.application_pb2 import LockEvent
 
 if TYPE_CHECKING:
+    from raftdjango.backends.node_client import NodeClient
     from raftdjango.backends.sqlite3.idle.interface import Hold
-    from raftdjango.client import NodeClient
 
 REPORT_THRESHOLD_S = 0.1
 """A line is reported once it has been idle for this long during a single hold of the lock."""

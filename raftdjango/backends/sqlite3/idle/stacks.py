@@ -7,7 +7,7 @@ import sys
 import weakref
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.fileio.forks import fork_barrier
+from raftdjango.utils.forks import fork_barrier
 
 if TYPE_CHECKING:
     from types import FrameType

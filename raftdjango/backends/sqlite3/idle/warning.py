@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import connections
 
-from raftdjango.fileio.forks import PerProcess
+from raftdjango.utils.forks import PerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable

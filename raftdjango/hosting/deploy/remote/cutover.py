@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.migration_analysis.reports import Step
+    from raftdjango.integration.migration_analysis.reports import Step
 
     from .cutover_command import CutoverJob, CutoverResult
     from .records import Release

@@ -16,7 +16,7 @@ from .system import StepFailed, parse_json, process_options, progress, quote_out
 if TYPE_CHECKING:
     from subprocess import CompletedProcess
 
-    from raftdjango.migration_analysis.reports import Reversal, Step
+    from raftdjango.integration.migration_analysis.reports import Reversal, Step
 
     from .site import Site
 

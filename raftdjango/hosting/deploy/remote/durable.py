@@ -1,6 +1,6 @@
 """File operations whose effects survive a power failure as soon as the function returns.
 
-This is the counterpart of `raftdjango.fileio.durable`, which this package cannot import.
+This is the counterpart of `raftdjango.utils.files.durable`, which this package cannot import.
 """
 
 from __future__ import annotations

@@ -36,8 +36,6 @@ class _Importer(MetaPathFinder, Loader):
 def _call(request: dict[str, Any]) -> dict[str, Any]:
     if request.get("needs_apps"):
         import_module("django").setup()
-    for name in request["sources"]:
-        sys.modules.pop(name, None)
     sys.meta_path.insert(0, _Importer(request["sources"]))
     try:
         function = getattr(import_module(request["module"]), request["function"])

@@ -6,7 +6,7 @@ import socket
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from raftdjango.client.peer_trust import is_loopback
+from raftdjango.backends.node_client.peer_trust import is_loopback
 from raftdjango.node.errors import StartupError
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@
 * A node with an `https://` URL answers nothing else.
 * A node with an `http://` URL also answers monitoring clients, which receive no rows.
 * Such a node answers a peer only if the peer runs release 0.9, and only while such peers are
-  admitted (see `data_dir/plain_peers.py`). The signature covers the release. So someone on the path
-  who makes TLS fail cannot bring two later nodes to exchange anything in plain text.
+  admitted (see `formats/data_dir/plain_peers.py`). The signature covers the release. So someone on
+  the path who makes TLS fail cannot bring two later nodes to exchange anything in plain text.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from raftdjango.client.peer_trust import is_loopback
-from raftdjango.messages.advice import instruction
+from raftdjango.backends.node_client.peer_trust import is_loopback
+from raftdjango.formats.wire.releases import encrypts
 from raftdjango.node.link.signing import SCHEME, claimed_release
-from raftdjango.wire.releases import encrypts
+from raftdjango.utils.advice import instruction
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings

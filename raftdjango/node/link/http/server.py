@@ -28,8 +28,8 @@ from django.http import HttpResponse
 from django.urls import Resolver404, get_resolver
 from rest_framework.response import Response
 
-from raftdjango.client.peer_trust import is_loopback, stays_plain
-from raftdjango.data_dir import plain_peers
+from raftdjango.backends.node_client.peer_trust import is_loopback, stays_plain
+from raftdjango.formats.data_dir import plain_peers
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.http.address import addresses
 from raftdjango.node.link.http.failed_logins import FailedLogins
@@ -57,7 +57,7 @@ logger = logging.getLogger("raftdjango.node")
 
 T = TypeVar("T")
 
-URLCONF = "raftdjango.api.urls"
+URLCONF = "raftdjango.ops.api.urls"
 REQUEST_KEY = "raftdjango.server"
 """The `request.META` key that gives views access to the `HttpServer` and its node."""
 LIVE_PATH = b"/raft/v1/health/live"

@@ -1,9 +1,9 @@
 """Creates the server's TLS context, and describes TLS errors.
 
-A node presents the certificate that it derives from `SECRET` (see `wire/authority.py`), unless the
-operator has given it a certificate. Such a certificate can be renewed while the node is running, so
-each new connection uses the current contents of the files. `client/peer_trust.py` creates the
-clients' contexts.
+A node presents the certificate that it derives from `SECRET` (see `formats/wire/authority.py`),
+unless the operator has given it a certificate. Such a certificate can be renewed while the node is
+running, so each new connection uses the current contents of the files.
+`backends/node_client/peer_trust.py` creates the clients' contexts.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
-from raftdjango.client.peer_trust import UnusableFile, client_context, file_version
-from raftdjango.messages.advice import OWN_TOOLS
+from raftdjango.backends.node_client.peer_trust import UnusableFile, client_context, file_version
+from raftdjango.formats.wire.certificate_names import is_own_file
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.http.plain import readmission_advice
-from raftdjango.wire.certificate_names import is_own_file
+from raftdjango.utils.advice import OWN_TOOLS
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings
@@ -86,7 +86,7 @@ def has_own_certificate(settings: Settings) -> bool:
 @lru_cache(maxsize=2)
 def derived_server_context(secret: str, host: str) -> ssl.SSLContext:
     """Return the context of a node that signs its own certificate."""
-    from raftdjango.wire.authority import node_key_pair
+    from raftdjango.formats.wire.authority import node_key_pair
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     # `ssl` loads only files. Pipes keep the key off the disk, and work even if the disk is full.

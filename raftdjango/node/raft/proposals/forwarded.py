@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
+from raftdjango.formats.wire.peer_pb2 import ForwardResponse
+from raftdjango.formats.wire.placement import NotAppended, Placement
 from raftdjango.node.limits import HELD_BYTES_MAX, HELD_FORWARDS_MAX
-from raftdjango.wire.peer_pb2 import ForwardResponse
-from raftdjango.wire.placement import NotAppended, Placement
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -12,9 +12,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 from raftcore import NotLeader, ProposalRefused
+from raftdjango.formats.wire.placement import NotAppended, Placement
 from raftdjango.node.limits import RECENT_IDS_MAX
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.wire.placement import NotAppended, Placement
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -21,18 +21,18 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
-from raftdjango.client import proposal_ids
-from raftdjango.entries import Command, encode_command
+from raftdjango.backends.node_client import proposal_ids
+from raftdjango.formats.entries import Command, encode_command
+from raftdjango.formats.wire import application_pb2
+from raftdjango.formats.wire.legacy_texts import NOTHING_WRITTEN
+from raftdjango.formats.wire.peer_pb2 import ForwardResponse
+from raftdjango.formats.wire.placement import NotAppended, Placement
 from raftdjango.node.limits import WAITING_BYTES_MAX, WAITING_PROPOSALS_MAX
 from raftdjango.node.problems import Blocks, ProblemKind, sentence
-from raftdjango.wire import application_pb2
-from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
-from raftdjango.wire.peer_pb2 import ForwardResponse
-from raftdjango.wire.placement import NotAppended, Placement
 
 if TYPE_CHECKING:
-    from raftdjango.applier import Applied
-    from raftdjango.entries import Body
+    from raftdjango.formats.entries import Body
+    from raftdjango.node.applier import Applied
     from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.raft.state import GroupState
 

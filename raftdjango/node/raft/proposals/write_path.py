@@ -10,6 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
+from raftdjango.formats.wire.peer_pb2 import MemberReport
+from raftdjango.formats.wire.placement import NotAppended, Placement
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.migrations import Migrations
@@ -17,9 +19,7 @@ from raftdjango.node.raft.proposals.forwarded import Forwards
 from raftdjango.node.raft.proposals.leader import Intake
 from raftdjango.node.raft.proposals.pending import Proposals
 from raftdjango.node.raft.state import REPORT_AGE_S_MAX
-from raftdjango.wire.peer_pb2 import MemberReport
-from raftdjango.wire.placement import NotAppended, Placement
-from raftdjango.write_lock.node import Locks
+from raftdjango.node.write_lock.node import Locks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

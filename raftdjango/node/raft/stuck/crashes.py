@@ -12,9 +12,9 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import EnvironmentFault
-from raftdjango.data_dir import layout
-from raftdjango.fileio import unsynced
+from raftdjango.formats.data_dir import layout
+from raftdjango.node.applier import EnvironmentFault
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
     from pathlib import Path

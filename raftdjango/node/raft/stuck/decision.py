@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftcore.types import EntryKind
-from raftdjango.entries import MalformedCommand, Reject, decode_command
+from raftdjango.formats.entries import MalformedCommand, Reject, decode_command
 from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX
 
 if TYPE_CHECKING:

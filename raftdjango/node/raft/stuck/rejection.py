@@ -27,10 +27,19 @@ from typing import TYPE_CHECKING
 
 from raftcore import NotLeader, ProposalRefused
 from raftcore.types import Role
-from raftdjango.applier import ApplyGate
-from raftdjango.applier.errors import may_be_caused_by_entry
-from raftdjango.client import proposal_ids
-from raftdjango.entries import Barrier, Command, MemberRole, Reject, encode_command, member_name
+from raftdjango.backends.node_client import proposal_ids
+from raftdjango.formats.entries import (
+    Barrier,
+    Command,
+    MemberRole,
+    Reject,
+    encode_command,
+    member_name,
+)
+from raftdjango.formats.wire.legacy_texts import REJECTED_ENTRY_PREFIX
+from raftdjango.formats.wire.peer_pb2 import StuckEntry
+from raftdjango.node.applier import ApplyGate
+from raftdjango.node.applier.errors import may_be_caused_by_entry
 from raftdjango.node.context import Component
 from raftdjango.node.database.long_entry import table_names
 from raftdjango.node.link.calls import RejectEntry
@@ -41,18 +50,16 @@ from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
 from raftdjango.node.raft.stuck.crashes import CRASH_RETRY_DELAY_S, CrashCounter, CrashLoop
 from raftdjango.node.raft.stuck.decision import Decision
 from raftdjango.node.raft.stuck.record import Promise
-from raftdjango.wire.legacy_texts import REJECTED_ENTRY_PREFIX
-from raftdjango.wire.peer_pb2 import StuckEntry
 
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from raftdjango.entries import Body
+    from raftdjango.formats.entries import Body
+    from raftdjango.formats.wire.status import Status, StuckEntryStatus
     from raftdjango.node.context import Handlers
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.wire.status import Status, StuckEntryStatus
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -10,12 +10,12 @@ import heapq
 import itertools
 from typing import TYPE_CHECKING
 
-from raftdjango.wire.tree_pb2 import Branch
+from raftdjango.formats.wire.tree_pb2 import Branch
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from raftdjango.wire.status import ReplicasStatus, TreeRow
+    from raftdjango.formats.wire.status import ReplicasStatus, TreeRow
 
 LISTED_MAX = 20
 """Maximum number of replicas that a branch lists individually."""

@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Protocol
 
 from google.protobuf.message import DecodeError
 
+from raftdjango.formats.wire.tree_pb2 import ReportResponse
 from raftdjango.node.link.timeouts import AdaptiveTimeout
 from raftdjango.node.replica.tree.slots import RESPONSE_TIMEOUT_S
 from raftdjango.node.replica.tree.source_selector import ReplicaInfo, SourceSelector
 from raftdjango.node.tasks import wait_for
-from raftdjango.wire.tree_pb2 import ReportResponse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from raftdjango.formats.wire.status import ReplicaStatus
     from raftdjango.node.tasks import Tasks
-    from raftdjango.wire.status import ReplicaStatus
 
 logger = logging.getLogger("raftdjango.node")
 

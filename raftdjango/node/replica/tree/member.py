@@ -7,16 +7,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import member_name
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.wire.peer_pb2 import MemberReport
+from raftdjango.formats.wire.status import MemberState
+from raftdjango.formats.wire.tree_pb2 import Branch, Report, ReportResponse
 from raftdjango.node.replica.tree.branches import add_branches, describe_tree
 from raftdjango.node.replica.tree.slots import REPORT_EXPIRY_S, SLOTS_MAX, Slots, decode_report
-from raftdjango.wire.peer_pb2 import MemberReport
-from raftdjango.wire.status import MemberState
-from raftdjango.wire.tree_pb2 import Branch, Report, ReportResponse
 
 if TYPE_CHECKING:
+    from raftdjango.formats.wire.status import ReplicasStatus, Status
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.wire.status import ReplicasStatus, Status
 
 # Other nodes display these texts after the member's name, so each must start with a verb.
 PROBLEM_BY_STATE = {MemberState.UP.value: "", MemberState.BEHIND.value: "is behind"}

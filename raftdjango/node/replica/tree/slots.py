@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.wire.tree_pb2 import Report
+from raftdjango.formats.wire.tree_pb2 import Report
 
 if TYPE_CHECKING:
-    from raftdjango.wire.tree_pb2 import Branch, ReportResponse
+    from raftdjango.formats.wire.tree_pb2 import Branch, ReportResponse
 
     ReplicaKey = tuple[str, str]
     """A replica's name and URL."""

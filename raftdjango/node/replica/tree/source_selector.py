@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftdjango.formats.wire.tree_pb2 import Report, ReportResponse
 from raftdjango.node.replica.tree.branches import add_branches, count_replicas
 from raftdjango.node.replica.tree.slots import (
     REPORT_INTERVAL_S,
@@ -31,13 +32,12 @@ from raftdjango.node.replica.tree.slots import (
     decode_report,
 )
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, ApplyDelay
-from raftdjango.wire.tree_pb2 import Report, ReportResponse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from random import Random
 
-    from raftdjango.wire.status import ReplicaStatus
+    from raftdjango.formats.wire.status import ReplicaStatus
 
 GRACE_PERIOD_S = 3.0
 """A replica tolerates an unhealthy source for this duration multiplied by its depth in the tree.

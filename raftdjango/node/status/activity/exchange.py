@@ -10,20 +10,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.entries import member_name
+from raftdjango.formats.entries import member_name
+from raftdjango.formats.wire.peer_pb2 import Activity
 from raftdjango.node.context import Component
 from raftdjango.node.link.calls import GetActivity
 from raftdjango.node.raft.ticker import TICK_INTERVAL_S
 from raftdjango.node.status.activity.last_hour import ActivityWindow
 from raftdjango.node.status.activity.meter import Meter
 from raftdjango.node.status.activity.overload import RecentLoad
-from raftdjango.wire.peer_pb2 import Activity
 
 if TYPE_CHECKING:
+    from raftdjango.formats.wire.status import Status
     from raftdjango.node.context import Handlers
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.wire.status import Status
-    from raftdjango.write_lock.node import Locks
+    from raftdjango.node.write_lock.node import Locks
 
 REPORT_INTERVAL_S = 1.0
 LONG_LOCK_THRESHOLD_S = 0.1

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from heapq import nlargest
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from raftdjango.formats.wire.peer_pb2 import Activity
 from raftdjango.node.status.activity.meter import NAME_LENGTH_MAX, Tallies, Tally
-from raftdjango.wire.peer_pb2 import Activity
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -10,15 +10,15 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftdjango.wire.application_pb2 import LockEvent
-from raftdjango.wire.peer_pb2 import Activity
+from raftdjango.formats.wire.application_pb2 import LockEvent
+from raftdjango.formats.wire.peer_pb2 import Activity
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftdjango.wire.application_pb2 import LockRequest, LockState
-    from raftdjango.wire.status import CountsStatus, Histogram
-    from raftdjango.write_lock.node import Locks
+    from raftdjango.formats.wire.application_pb2 import LockRequest, LockState
+    from raftdjango.formats.wire.status import CountsStatus, Histogram
+    from raftdjango.node.write_lock.node import Locks
 
 BUCKET_BOUNDS_S = (
     0.0005,

@@ -16,8 +16,8 @@ from raftdjango.node.status.activity.meter import NAME_LENGTH_MAX, WAITS, Tallie
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from raftdjango.wire.peer_pb2 import Activity
-    from raftdjango.wire.status import LoadStatus
+    from raftdjango.formats.wire.peer_pb2 import Activity
+    from raftdjango.formats.wire.status import LoadStatus
 
 PERIOD_S = 30
 STEP_S = 5

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.data_dir import layout
-from raftdjango.fileio import durable, unsynced
-from raftdjango.machine.wall_clock import wall_time
-from raftdjango.wire.peer_pb2 import AuditTrail
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.wire.peer_pb2 import AuditTrail
+from raftdjango.utils.files import durable, unsynced
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

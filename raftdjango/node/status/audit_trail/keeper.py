@@ -17,10 +17,11 @@ from contextlib import suppress
 from copy import copy
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.data_dir import layout
-from raftdjango.entries import MemberRole, member_name
-from raftdjango.fileio import unsynced
-from raftdjango.machine.wall_clock import wall_time
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.entries import MemberRole, member_name
+from raftdjango.formats.wire.legacy_texts import OUTAGE_START_SUFFIX, is_outage_start
+from raftdjango.formats.wire.peer_pb2 import AuditTrail
+from raftdjango.formats.wire.status import MemberState
 from raftdjango.node.problems import sentence, with_reason
 from raftdjango.node.status.audit_trail.files import (
     merge_events,
@@ -28,17 +29,16 @@ from raftdjango.node.status.audit_trail.files import (
     read_events,
     write_events,
 )
-from raftdjango.wire.legacy_texts import OUTAGE_START_SUFFIX, is_outage_start
-from raftdjango.wire.peer_pb2 import AuditTrail
-from raftdjango.wire.status import MemberState
+from raftdjango.utils.files import unsynced
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from pathlib import Path
 
+    from raftdjango.formats.system_tables.members import MemberRow
+    from raftdjango.formats.wire.status import AlertStatus, EventStatus, MemberStatus, Status
     from raftdjango.node.status.audit_trail.files import Event
-    from raftdjango.system_tables.members import MemberRow
-    from raftdjango.wire.status import AlertStatus, EventStatus, MemberStatus, Status
 
 
 class AuditTrailKeeper:

@@ -6,8 +6,8 @@ import os
 import re
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.machine.wall_clock import wall_time
 from raftdjango.node.status.audit_trail.files import new_event, read_all_events
+from raftdjango.utils.wall_clock import wall_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

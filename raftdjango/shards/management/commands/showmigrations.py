@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from django.core.management.commands import showmigrations
 
-from raftdjango.messages.advice import command
 from raftdjango.shards.commands import OneDatabaseCommand
+from raftdjango.utils.advice import command
 
 
 class Command(OneDatabaseCommand, showmigrations.Command):

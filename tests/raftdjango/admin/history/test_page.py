@@ -22,8 +22,8 @@ from django.utils.html import strip_tags
 
 from raftdjango.admin.history import changelist, reports
 from raftdjango.admin.history.jobs import Job
-from raftdjango.client.origins import originating
-from raftdjango.entries.origins import OriginKind
+from raftdjango.backends.node_client.origins import originating
+from raftdjango.formats.entries.origins import OriginKind
 from raftdjango.models import UndoJob
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history import finding

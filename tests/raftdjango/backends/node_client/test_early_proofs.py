@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from raftdjango.client import early_proofs, outages
-from raftdjango.client.early_proofs import SECTIONS_MAX, EarlyProofs
+from raftdjango.backends.node_client import early_proofs, outages
+from raftdjango.backends.node_client.early_proofs import SECTIONS_MAX, EarlyProofs
 from raftdjango.exceptions import ClusterUnavailable
 
 DATABASES = ("default", "other")

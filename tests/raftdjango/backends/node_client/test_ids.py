@@ -8,7 +8,7 @@ from django.http import HttpResponse
 from django.test import AsyncClient, Client
 from django.urls import path
 
-from raftdjango.client import ids as id_module
+from raftdjango.backends.node_client import ids as id_module
 
 
 def two_ids(request):

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.applier.checkpoints import empty_wal
-from raftdjango.client import kept_connections, retirement
-from raftdjango.client.kept_connections import reading
+from raftdjango.backends.node_client import kept_connections, retirement
+from raftdjango.backends.node_client.kept_connections import reading
 from raftdjango.conf import get_settings
-from raftdjango.data_dir import layout
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.system_tables.schema import STATE, create_tables
+from raftdjango.formats.system_tables.site_tables import RETIRED_TABLE
+from raftdjango.node.applier.checkpoints import empty_wal
 from raftdjango.node.database.quarantine import quarantine_database
-from raftdjango.system_tables.schema import STATE, create_tables
-from raftdjango.system_tables.site_tables import RETIRED_TABLE
 
 
 class Raftnode:

@@ -3,9 +3,9 @@
 import sqlite3
 from contextlib import closing
 
-from raftdjango.client.local_database import has_project_tables
+from raftdjango.backends.node_client.local_database import has_project_tables
+from raftdjango.formats.system_tables import cache
 from raftdjango.hosting.container import records
-from raftdjango.system_tables import cache
 
 
 def test_corrupt_file_counts_as_data_that_a_restore_must_not_overwrite(tmp_path):

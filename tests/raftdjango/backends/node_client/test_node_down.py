@@ -12,18 +12,18 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.client import node_down
-from raftdjango.client import socket as client_socket
-from raftdjango.client.node_down import ABSENCE_TIMEOUT_S, RESTART_TIMEOUT_S
-from raftdjango.client.socket import SocketClient
-from raftdjango.client.stream import ConnectionLost
+from raftdjango.backends.node_client import node_down
+from raftdjango.backends.node_client import socket as client_socket
+from raftdjango.backends.node_client.node_down import ABSENCE_TIMEOUT_S, RESTART_TIMEOUT_S
+from raftdjango.backends.node_client.socket import SocketClient
+from raftdjango.backends.node_client.stream import ConnectionLost
 from raftdjango.conf import Settings
-from raftdjango.data_dir.lock import DataDirLock
-from raftdjango.entries import Command, WriteSet, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.wire import application_pb2
-from raftdjango.wire.application_pb2 import LockRequest
-from raftdjango.wire.commit_token import CommitToken
+from raftdjango.formats.data_dir.lock import DataDirLock
+from raftdjango.formats.entries import Command, WriteSet, encode_command
+from raftdjango.formats.wire import application_pb2
+from raftdjango.formats.wire.application_pb2 import LockRequest
+from raftdjango.formats.wire.commit_token import CommitToken
 
 TIMEOUT_S = 10 * ABSENCE_TIMEOUT_S
 

@@ -17,10 +17,10 @@ from django.urls import path, re_path
 from rest_framework.authentication import BasicAuthentication
 from rest_framework.decorators import api_view, authentication_classes, permission_classes
 
-from raftdjango.client import callers, origins
-from raftdjango.client.ids import ORIGIN_SLICE
-from raftdjango.entries import WriteSet, decode_command
-from raftdjango.entries.origins import OriginKind, read_origin
+from raftdjango.backends.node_client import callers, origins
+from raftdjango.backends.node_client.ids import ORIGIN_SLICE
+from raftdjango.formats.entries import WriteSet, decode_command
+from raftdjango.formats.entries.origins import OriginKind, read_origin
 from raftdjango.testing.cluster import InProcessClient
 from tests.support.backend.helpers import elsewhere, raw
 from tests.support.backend.models import Account, Booking

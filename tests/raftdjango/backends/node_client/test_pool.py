@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.client import pool, proposal_ids
-from raftdjango.entries import FORMAT_VERSION, ApplyResultKind
+from raftdjango.backends.node_client import pool, proposal_ids
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.entries import FORMAT_VERSION, ApplyResultKind
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, lock, make_table
 from tests.support.waiting import wait_until
 

@@ -5,9 +5,9 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.client.retirement import check_can_write
+from raftdjango.backends.node_client.retirement import check_can_write
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.system_tables.site_tables import RETIRED_TABLE
+from raftdjango.formats.system_tables.site_tables import RETIRED_TABLE
 
 
 def test_missing_table_allows_writes_but_an_unreadable_table_does_not():

@@ -11,14 +11,14 @@ from unittest import mock
 import pytest
 
 from raftcore.messages import AppendEntries
-from raftdjango.client import LockedOut, pool
-from raftdjango.client.socket import SocketClient, UnknownOutcome
-from raftdjango.client.stream import ConnectionLost
-from raftdjango.entries import ApplyResultKind, Barrier, decode_command
+from raftdjango.backends.node_client import LockedOut, pool
+from raftdjango.backends.node_client.socket import SocketClient, UnknownOutcome
+from raftdjango.backends.node_client.stream import ConnectionLost
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.formats.entries import ApplyResultKind, Barrier, decode_command
+from raftdjango.formats.wire import application_pb2
 from raftdjango.node.app_socket import frames
 from raftdjango.node.raft import group_commit
-from raftdjango.wire import application_pb2
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert
 from tests.support.waiting import wait_until
 
@@ -144,7 +144,7 @@ def test_expired_proposal_is_uncertain_once_outcomes_are_pruned(cluster):
     with pytest.raises(ClusterUnavailable, match="after its deadline"):
         client.propose(*late, timeout_s=NODE_TIMEOUT_S)
     with (
-        mock.patch("raftdjango.client.socket.OUTCOME_GRACE_MS", 0),
+        mock.patch("raftdjango.backends.node_client.socket.OUTCOME_GRACE_MS", 0),
         pytest.raises(CommitUncertain, match="no longer has a record"),
     ):
         client.propose(*late, timeout_s=NODE_TIMEOUT_S)

@@ -7,11 +7,11 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.client import sole_member
-from raftdjango.client.sole_member import RESULT_LIFETIME_S, is_sole_member
+from raftdjango.backends.node_client import sole_member
+from raftdjango.backends.node_client.sole_member import RESULT_LIFETIME_S, is_sole_member
 from raftdjango.conf import get_settings
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.replica_marker import mark_as_replica
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.replica_marker import mark_as_replica
 from tests.support.backend.consistency_support import Clock
 
 NODES = {"n1": "http://127.0.0.1:7001"}

@@ -12,8 +12,8 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.client.stream import TIMEOUT_STEP_S, ConnectionLost, Stream
-from raftdjango.wire import application_pb2
+from raftdjango.backends.node_client.stream import TIMEOUT_STEP_S, ConnectionLost, Stream
+from raftdjango.formats.wire import application_pb2
 
 NODE_TIMEOUT_S = 20.0
 

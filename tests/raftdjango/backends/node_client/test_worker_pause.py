@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.client import worker_pause
+from raftdjango.backends.node_client import worker_pause
 
 
 @pytest.mark.parametrize(

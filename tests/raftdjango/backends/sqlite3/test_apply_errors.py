@@ -8,8 +8,8 @@ import pytest
 from django.db import transaction
 from django.test import TransactionTestCase
 
-from raftdjango.applier.conflict_winners import ENTRIES_MAX, ConflictWinners
-from raftdjango.entries import (
+from raftdjango.exceptions import ConstraintConflict, TransactionConflict
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     Barrier,
@@ -25,8 +25,8 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.exceptions import ConstraintConflict, TransactionConflict
-from raftdjango.sql.row_names import model_label, row_name
+from raftdjango.formats.sql.row_names import model_label, row_name
+from raftdjango.node.applier.conflict_winners import ENTRIES_MAX, ConflictWinners
 from tests.support.backend.block_support import meanwhile, overtaken
 from tests.support.backend.helpers import applied_index, elsewhere, raw
 from tests.support.backend.models import Account, Booking, Tag

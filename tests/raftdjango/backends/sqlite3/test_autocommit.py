@@ -12,16 +12,16 @@ from django.db.models import F
 from django.test import TestCase, TransactionTestCase
 from django.test.utils import isolate_apps
 
-from raftdjango.applier import LogEntry
-from raftdjango.client import Outcome
+from raftdjango.backends.node_client import Outcome
 from raftdjango.consistency import local
-from raftdjango.entries import ApplyResult, ApplyResultKind
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
     TransactionConflict,
     TransactionTooLarge,
 )
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind
+from raftdjango.node.applier import LogEntry
 from raftdjango.testing import cluster
 from raftdjango.testing.injection import InjectedOutcome
 from tests.support.backend.helpers import elsewhere, entries, far_key, kinds, raw, together
@@ -407,7 +407,7 @@ class TestCommit(TransactionTestCase):
 
     def test_expiry_is_in_cluster_time_after_twice_the_deadline(self) -> None:
         from raftdjango.conf import get_settings
-        from raftdjango.entries import decode_command
+        from raftdjango.formats.entries import decode_command
 
         client = connection.replication.client
         seen = []

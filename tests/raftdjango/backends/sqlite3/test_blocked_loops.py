@@ -9,8 +9,8 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import transaction
 
+from raftdjango.backends.node_client import event_loops
 from raftdjango.celery.event_loops import outside_event_loop
-from raftdjango.client import event_loops
 from tests.support.backend.block_support import beside, create, has_lock, names, until_wanted
 from tests.support.backend.yielding import await_watchdog
 

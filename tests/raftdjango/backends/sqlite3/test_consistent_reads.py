@@ -10,11 +10,11 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
 from django.test import override_settings
 
-from raftdjango.client.consistency_scopes import active_scope
-from raftdjango.client.own_writes import recording
+from raftdjango.backends.node_client.consistency_scopes import active_scope
+from raftdjango.backends.node_client.own_writes import recording
 from raftdjango.consistency import at_least, bounded, last_write, linearizable, local
-from raftdjango.entries import MigrationLock
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.entries import MigrationLock
 from tests.support.backend.consistency_support import (
     Clock,
     Node,

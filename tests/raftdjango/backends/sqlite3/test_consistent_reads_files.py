@@ -11,8 +11,8 @@ from django.db import connection, transaction
 from raftdjango.backends.sqlite3 import consistent_reads, database_file
 from raftdjango.backends.sqlite3.database_file import DatabaseFile
 from raftdjango.consistency import at_least, bounded, linearizable
-from raftdjango.data_dir.database_marker import record_database
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.data_dir.database_marker import record_database
 from raftdjango.transaction import transaction_mode
 from tests.support.backend.consistency_support import (
     Clock,

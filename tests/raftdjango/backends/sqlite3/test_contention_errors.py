@@ -7,7 +7,7 @@ from django.db import connection, transaction
 
 from raftdjango.backends.sqlite3 import write_lock
 from raftdjango.exceptions import ClusterUnavailable, is_caused_by_outage
-from raftdjango.wire.application_pb2 import LockState
+from raftdjango.formats.wire.application_pb2 import LockState
 from tests.support.backend.block_support import create, kept_open
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 from django.db import connection
 
-from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3 import base
+from raftdjango.node.applier import open_database
 from raftdjango.node.database.installing import _install_by_renaming
 
 

@@ -11,7 +11,7 @@ from django.db.models.sql.compiler import SQLCompiler
 
 from raftdjango.cache import ReplicatedCache
 from raftdjango.exceptions import NotReplicable
-from raftdjango.patches.requests import defer_safe_requests
+from raftdjango.integration.patches.requests import defer_safe_requests
 from raftdjango.storage import ReplicatedStorage
 from tests.support.backend.block_support import create, give_way, has_lock, meanwhile, names
 from tests.support.backend.helpers import entries, raw

@@ -18,9 +18,9 @@ from raftdjango.backends.sqlite3 import large_changes, row_requests
 from raftdjango.backends.sqlite3.capture.packing import Packer
 from raftdjango.backends.sqlite3.transaction_state import TransactionState
 from raftdjango.exceptions import TransactionConflict, TransactionTooLarge
-from raftdjango.machine import memory
+from raftdjango.node.write_lock import leader
 from raftdjango.transaction import yield_lock
-from raftdjango.write_lock import leader
+from raftdjango.utils import memory
 from tests.support.backend.blind_support import both_ways, committed
 from tests.support.backend.block_support import (
     beside,

@@ -8,17 +8,17 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 
+from raftdjango.backends.node_client import LockedOut
+from raftdjango.backends.node_client.own_writes import recording
 from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.backends.sqlite3.keys import KeyTracker
 from raftdjango.backends.sqlite3.proposer import Proposer
-from raftdjango.client import LockedOut
-from raftdjango.client.own_writes import recording
-from raftdjango.entries import Stage, Unstage
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
     TransactionTooLarge,
 )
+from raftdjango.formats.entries import Stage, Unstage
 from raftdjango.testing.cluster import InProcessClient
 from tests.support.backend.blind_support import committed
 from tests.support.backend.helpers import elsewhere, raw

@@ -10,8 +10,8 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.db.models.expressions import RawSQL
 
-from raftdjango.entries import BlindInsert
 from raftdjango.exceptions import NotReplicable
+from raftdjango.formats.entries import BlindInsert
 from tests.support.backend.helpers import entries, raw
 from tests.support.backend.models import Account, Tag
 from tests.support.flushing import dropping_new_objects

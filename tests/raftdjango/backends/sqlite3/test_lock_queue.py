@@ -11,10 +11,10 @@ from django.db import connection, transaction
 from raftdjango.backends.sqlite3 import lock_queue, write_lock
 from raftdjango.backends.sqlite3.lock_queue import REQUESTERS_MAX, LockQueue, sleeper_count
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.wire.application_pb2 import LockState
 from raftdjango.locks import HeldLock
+from raftdjango.node.write_lock.drain import Drain
 from raftdjango.transaction import yield_lock
-from raftdjango.wire.application_pb2 import LockState
-from raftdjango.write_lock.drain import Drain
 from tests.support.backend.block_support import beside, create, keeper, kept_open, names
 from tests.support.backend.models import Account
 from tests.support.backend.yielding import slow_to_yield

@@ -15,8 +15,8 @@ from django.test import AsyncClient, Client
 from django.urls import ResolverMatch, path, re_path
 from django.views import View
 
+from raftdjango.backends.node_client import callers
 from raftdjango.backends.sqlite3 import modes, write_lock
-from raftdjango.client import callers
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
 from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES
 from raftdjango.testing.cluster import InProcessClient
@@ -40,7 +40,7 @@ pytestmark = pytest.mark.extended
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.wire.application_pb2 import LockEvent
+    from raftdjango.formats.wire.application_pb2 import LockEvent
 
 with_database = pytest.mark.django_db(transaction=True)
 

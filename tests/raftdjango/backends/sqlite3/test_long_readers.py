@@ -11,11 +11,11 @@ from unittest import mock
 import pytest
 from django.db import OperationalError, connection, transaction
 
+from raftdjango.backends.node_client import callers
 from raftdjango.backends.sqlite3 import iterator as iterator_module
 from raftdjango.backends.sqlite3 import long_readers
-from raftdjango.client import callers
-from raftdjango.data_dir.drain_request import request_drain, withdraw_drain_request
 from raftdjango.exceptions import TransactionConflict
+from raftdjango.formats.data_dir.drain_request import request_drain, withdraw_drain_request
 from raftdjango.transaction import transaction_mode, yield_lock
 from tests.support.backend.block_support import balance, beside, create, give_way
 from tests.support.backend.helpers import elsewhere

@@ -6,8 +6,8 @@ from django.db.migrations.state import ProjectState
 
 from raftdjango.backends.sqlite3.capture import packing
 from raftdjango.exceptions import TransactionTooLarge
-from raftdjango.machine import memory, transaction_memory
-from raftdjango.machine.transaction_memory import MIB, RESERVE_BYTES, UNCHECKED_BYTES
+from raftdjango.utils import memory, transaction_memory
+from raftdjango.utils.transaction_memory import MIB, RESERVE_BYTES, UNCHECKED_BYTES
 from tests.support.backend.blind_support import committed
 from tests.support.backend.helpers import elsewhere, entries, raw
 from tests.support.backend.models import Reading

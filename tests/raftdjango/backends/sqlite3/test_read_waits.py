@@ -21,12 +21,12 @@ from greenlet import greenlet
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from raftdjango.backends.node_client import work
+from raftdjango.backends.node_client.consistency_scopes import unchecked
+from raftdjango.backends.node_client.work import BLOCKED_S_MIN
+from raftdjango.backends.node_client.worker_waits import LOADING_TIMEOUT_S
 from raftdjango.backends.sqlite3 import read_waits
 from raftdjango.backends.sqlite3.read_waits import OUTAGE_TIMEOUT_S
-from raftdjango.client import work
-from raftdjango.client.consistency_scopes import unchecked
-from raftdjango.client.work import BLOCKED_S_MIN
-from raftdjango.client.worker_waits import LOADING_TIMEOUT_S
 from raftdjango.consistency import bounded, linearizable, local
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction import transaction_mode, yield_lock

@@ -21,13 +21,13 @@ from django.test import AsyncClient, Client, RequestFactory
 from django.test.client import AsyncClientHandler
 from django.urls import re_path
 
-from raftdjango.client import waits, work
+from raftdjango.backends.node_client import waits, work
 from raftdjango.consistency import at_least, bounded, linearizable, local
+from raftdjango.formats.system_tables.cache import CACHE_TABLES
 from raftdjango.middleware import ClusterErrorMiddleware
 from raftdjango.middleware.maintenance_page import MAINTENANCE_PAGE
 from raftdjango.storage import ReplicatedStorage
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
-from raftdjango.system_tables.cache import CACHE_TABLES
 from raftdjango.transaction import transaction_mode, yield_lock
 from raftdjango.transaction.positions import current_positions
 from tests.support.backend.consistency_support import balance, clock, node

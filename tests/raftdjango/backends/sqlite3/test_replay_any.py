@@ -16,7 +16,7 @@ from django.db.models import F, OuterRef, Subquery, Sum
 from hypothesis import HealthCheck, event, example, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.client import Outcome
+from raftdjango.backends.node_client import Outcome
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import transaction_mode

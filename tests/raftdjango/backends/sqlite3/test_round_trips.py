@@ -11,13 +11,13 @@ import pytest
 from django.db import connection, transaction
 from django.db.models import F
 
+from raftdjango.backends.node_client import work, worker_waits
 from raftdjango.backends.sqlite3 import write_lock
-from raftdjango.client import work, worker_waits
 from raftdjango.consistency import local
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.wire.application_pb2 import LockState
 from raftdjango.locks import lock
 from raftdjango.transaction import transaction_mode, yield_lock
-from raftdjango.wire.application_pb2 import LockState
 from tests.support.backend.consistency_support import _raftnode, balance, clock, node
 from tests.support.backend.first_reads import READS, in_transaction
 from tests.support.backend.models import Account

@@ -13,11 +13,11 @@ from django.db.models import F
 
 from raftdjango.backends.sqlite3 import lock_hold, planner, row_lease, row_requests, write_lock
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict, TransactionTooLarge
+from raftdjango.formats.wire.application_pb2 import LockState
+from raftdjango.formats.wire.lock_limits import LOCKED_ROWS_MAX, ROW_LOCK_TIMEOUT_S
+from raftdjango.node.write_lock import leader
 from raftdjango.testing.leader import InProcessLeader
 from raftdjango.transaction import transaction_mode, yield_lock
-from raftdjango.wire.application_pb2 import LockState
-from raftdjango.wire.lock_limits import LOCKED_ROWS_MAX, ROW_LOCK_TIMEOUT_S
-from raftdjango.write_lock import leader
 from tests.support.backend.block_support import (
     balance,
     beside,
@@ -312,7 +312,7 @@ def test_more_rows_than_fit_into_one_request_are_locked(monkeypatch):
         give_way()
         assert len(keeper().rows) == LOCKED_ROWS_MAX + 1
     monkeypatch.setattr(row_requests, "LOCK_BYTES_MAX", 100)
-    monkeypatch.setattr("raftdjango.write_lock.node.LOCK_BYTES_MAX", 100)
+    monkeypatch.setattr("raftdjango.node.write_lock.node.LOCK_BYTES_MAX", 100)
     with transaction.atomic():
         list(Account.objects.select_for_update()[:200])
         assert len(keeper().rows) == 200

@@ -12,8 +12,8 @@ from django.db.models import F
 
 from raftdjango.backends.sqlite3 import row_locks
 from raftdjango.exceptions import TransactionConflict
+from raftdjango.node.write_lock import leader
 from raftdjango.transaction import transaction_mode
-from raftdjango.write_lock import leader
 from tests.support.backend.block_support import (
     balance,
     beside,

@@ -20,10 +20,10 @@ from raftdjango.backends.sqlite3 import history, large_changes, parameters, size
 from raftdjango.backends.sqlite3.capture import triggers
 from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
-from raftdjango.entries import Command, encode_command
 from raftdjango.exceptions import TransactionConflict, TransactionTooLarge
-from raftdjango.fileio.temporary import DIRECTORY_VARIABLES
+from raftdjango.formats.entries import Command, encode_command
 from raftdjango.testing.cluster import InProcessClient
+from raftdjango.utils.files.temporary import DIRECTORY_VARIABLES
 from tests.support.backend.blind_support import committed
 from tests.support.backend.block_support import INSERT, create, meanwhile, names
 from tests.support.backend.helpers import raw

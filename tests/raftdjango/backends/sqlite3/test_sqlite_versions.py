@@ -15,7 +15,7 @@ import pytest
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
 from raftdjango.backends.sqlite3.blind.by_key import PlainInsert, build_inserts, change_by_key
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
-from raftdjango.sql.values import bound_row, to_number
+from raftdjango.formats.sql.values import bound_row, to_number
 from tests.support.sweeps import sweep_seeds
 
 pytestmark = pytest.mark.extended

@@ -19,7 +19,7 @@ from raftdjango.celery.broker.holder import Holder
 from raftdjango.celery.models import Message
 from raftdjango.channels import ChannelLayer
 from raftdjango.events import watch
-from raftdjango.management.migration_lease import current_holder
+from raftdjango.integration.migration_lease import current_holder
 from tests.raftdjango.celery.broker.echo_app import app
 from tests.raftdjango.celery.broker.messages import echo
 from tests.support.waiting import TIMEOUT_S, wait_until

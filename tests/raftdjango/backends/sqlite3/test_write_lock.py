@@ -19,9 +19,9 @@ from django.test.utils import isolate_apps
 from raftdjango.backends.sqlite3 import history, lock_hold, write_lock
 from raftdjango.backends.sqlite3.lock_hold import HoldLimits, HoldPhase
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable, TransactionConflict
+from raftdjango.formats.wire.application_pb2 import LockState
+from raftdjango.node.write_lock import leader
 from raftdjango.transaction import atomic_retry, transaction_mode
-from raftdjango.wire.application_pb2 import LockState
-from raftdjango.write_lock import leader
 from tests.support.backend.block_support import (
     INSERT,
     balance,

@@ -8,9 +8,9 @@ from django.core.management import CommandError
 
 from raftdjango.cli.command import Origin
 from raftdjango.cli.commands import backup
-from raftdjango.fileio import durable
 from raftdjango.ops.backups.catalog import check_directory, describe_file
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files import durable
 from tests.raftdjango.ops.archives import at
 from tests.raftdjango.ops.commands import raftctl
 from tests.raftdjango.ops.databases import rows

@@ -13,8 +13,8 @@ from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import proxy
 from raftdjango.hosting.deploy.remote.system import StepFailed
-from raftdjango.hosting.raftsite import restore_steps
-from raftdjango.hosting.raftsite.saved_secrets import default_secrets_path, save_secrets
+from raftdjango.hosting.over_ssh import restore_steps
+from raftdjango.hosting.over_ssh.saved_secrets import default_secrets_path, save_secrets
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted, UsageError
 from tests.raftdjango.cli.script import parse

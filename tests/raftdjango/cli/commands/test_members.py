@@ -11,7 +11,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from raftdjango.cli.commands import members
-from raftdjango.entries import ChangeMember, MemberRole, TransferLeadership
+from raftdjango.formats.entries import ChangeMember, MemberRole, TransferLeadership
 from raftdjango.node.problems import ProblemKind
 from tests.support.fake_status import (
     CLOSED_STATUS,

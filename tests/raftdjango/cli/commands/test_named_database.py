@@ -12,11 +12,11 @@ from raftdjango.admin import site_backup
 from raftdjango.admin.site_backup import SiteBackup
 from raftdjango.cli import restoring
 from raftdjango.conf import database_path
-from raftdjango.messages.advice import OWN_TOOLS, SERVER
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.restore import preview
+from raftdjango.utils.advice import OWN_TOOLS, SERVER
 from tests.raftdjango.admin.statuses import status
 from tests.raftdjango.management.commands.calling import raftctl
 from tests.support.advice import write_for

@@ -6,9 +6,9 @@ from unittest import mock
 
 from raftdjango.cli.text.restore import RestorePrinter
 from raftdjango.cli.text.rows import RowsPrinter, _describe_derived_data
-from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.missing_rows.plan import TablePlan
+from raftdjango.utils.advice import SITE_OPTION_VARIABLE
 from tests import ROOT
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdjango.entries import Barrier
+from raftdjango.formats.entries import Barrier
 from tests.support.archive.writing import START_MS
 
 

@@ -13,12 +13,12 @@ from unittest import mock
 import pytest
 from django.core.files.storage import InMemoryStorage
 
-from raftdjango.archive import ArchiveError, PointInTimeUnreachable, files, open_archive
-from raftdjango.archive.reader import TimelineSelector, has_writes
-from raftdjango.archive.writing import write_segment
-from raftdjango.entries import Barrier, Command, Restore
-from raftdjango.fileio.locations import StorageLocation
-from tests.raftdjango.archive.sample_archives import add, at, flip_a_bit
+from raftdjango.formats.archive import ArchiveError, PointInTimeUnreachable, files, open_archive
+from raftdjango.formats.archive.reader import TimelineSelector, has_writes
+from raftdjango.formats.archive.writing import write_segment
+from raftdjango.formats.entries import Barrier, Command, Restore
+from raftdjango.utils.files.locations import StorageLocation
+from tests.raftdjango.formats.archive.sample_archives import add, at, flip_a_bit
 from tests.support.archive.writing import ArchivedDatabase
 
 

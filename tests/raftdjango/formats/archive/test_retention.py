@@ -13,13 +13,13 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.archive import ArchiveError, files, retention
-from raftdjango.archive.writing import write_segment
-from raftdjango.entries import Barrier, Pins, Statement, WriteSet
-from raftdjango.fileio.locations import StorageLocation
+from raftdjango.formats.archive import ArchiveError, files, retention
+from raftdjango.formats.archive.writing import write_segment
+from raftdjango.formats.entries import Barrier, Pins, Statement, WriteSet
+from raftdjango.formats.sql.schema import database_path
 from raftdjango.node.archiving import base_schedule, maintenance
-from raftdjango.sql.schema import database_path
-from tests.raftdjango.archive.sample_archives import add, at, flip_a_bit
+from raftdjango.utils.files.locations import StorageLocation
+from tests.raftdjango.formats.archive.sample_archives import add, at, flip_a_bit
 from tests.support.archive.storages import SlowListing
 from tests.support.archive.writing import ArchivedDatabase
 

@@ -3,7 +3,7 @@
 import tracemalloc
 from types import SimpleNamespace
 
-from raftdjango.archive.time_index import TimeIndex
+from raftdjango.formats.archive.time_index import TimeIndex
 
 ENTRIES = 2000
 

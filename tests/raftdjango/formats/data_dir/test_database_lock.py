@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from raftdjango.conf import ENGINE
-from raftdjango.data_dir.database_lock import DatabaseInUse, DatabaseLock
-from raftdjango.fileio import unsynced
+from raftdjango.formats.data_dir.database_lock import DatabaseInUse, DatabaseLock
 from raftdjango.node.errors import StartupError
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import recover, vacuum
+from raftdjango.utils.files import unsynced
 from tests.support.node.nodes import GROUP, make_table, write
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.divergence_marker import read_marker
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.divergence_marker import read_marker
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.data_dir import identity
-from raftdjango.data_dir.errors import StartupError
-from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
+from raftdjango.formats.data_dir import identity
+from raftdjango.formats.data_dir.errors import StartupError
+from raftdjango.formats.data_dir.identity import open_identity, with_cluster, write_identity
 
 CLUSTER = b"c" * 16
 

@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 
 import pytest
 
-from raftdjango.data_dir import layout
+from raftdjango.formats.data_dir import layout
 from tests import ROOT
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import ENOUGH, Notes, await_compaction
@@ -66,7 +66,7 @@ def test_no_other_module_names_a_file_in_the_data_directory():
         for path in (ROOT / "raftdjango").rglob("*.py")
         for name in literal_names(path.read_text())
     ]
-    assert set(found) == EXCEPTIONS, "Declare these names in raftdjango/data_dir/layout.py."
+    assert set(found) == EXCEPTIONS, "Declare these names in raftdjango/formats/data_dir/layout.py."
 
 
 @pytest.mark.usefixtures("small_logs")

@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from raftdjango.data_dir.errors import StartupError
-from raftdjango.data_dir.lock import DataDirLock
+from raftdjango.formats.data_dir.errors import StartupError
+from raftdjango.formats.data_dir.lock import DataDirLock
 
 
 def test_one_lock_at_a_time_and_the_holder_is_named(tmp_path):

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     WHERE_FORMAT_VERSION,
     ApplyResult,
     ApplyResultKind,
@@ -40,8 +40,8 @@ from raftdjango.entries import (
     encode_command,
     pack_row,
 )
-from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries import operations as module
+from raftdjango.formats.entries import entry_pb2 as pb
+from raftdjango.formats.entries import operations as module
 from tests.support.memory import allocating_less_than
 
 values = st.one_of(

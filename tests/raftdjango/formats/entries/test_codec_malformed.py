@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     FORMAT_VERSION,
     Barrier,
     Command,
@@ -17,8 +17,8 @@ from raftdjango.entries import (
     decode_command,
     encode_command,
 )
-from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries.codec import CACHED_BYTES_MAX, LARGE_BYTES
+from raftdjango.formats.entries import entry_pb2 as pb
+from raftdjango.formats.entries.codec import CACHED_BYTES_MAX, LARGE_BYTES
 
 T = Table("t", ("a", "b"), (0,))
 

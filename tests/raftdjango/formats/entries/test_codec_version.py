@@ -6,7 +6,7 @@ import json
 import math
 from pathlib import Path
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     Barrier,
@@ -33,7 +33,7 @@ from raftdjango.entries import (
     encode_apply_result,
     encode_command,
 )
-from raftdjango.entries.rows import row_digest
+from raftdjango.formats.entries.rows import row_digest
 
 FIXTURE = Path(__file__).with_name("version_1.json")
 

@@ -5,7 +5,7 @@ from itertools import product
 
 import pytest
 
-from raftdjango.entries.immutable import immutable
+from raftdjango.formats.entries.immutable import immutable
 
 
 @pytest.mark.parametrize("names", ["", "a", "ab"])

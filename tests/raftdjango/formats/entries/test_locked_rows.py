@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     Barrier,
     BlindDelete,
     BlindInsert,
@@ -28,14 +28,14 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.entries.locked_rows import (
+from raftdjango.formats.entries.locked_rows import (
     decode_locked_rows,
     encode_locked_rows,
     is_write,
     pack_row_id,
     written_rows,
 )
-from raftdjango.entries.rows import pack_row
+from raftdjango.formats.entries.rows import pack_row
 
 SEATS = Table("seat", ("id", "room", "row", "taken"), (0,))
 PAIRS = Table("pair", ("note", "b", "a"), (2, 1))

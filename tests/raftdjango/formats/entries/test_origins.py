@@ -7,7 +7,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     FORMAT_VERSION,
     BlindInsert,
     Command,
@@ -19,9 +19,9 @@ from raftdjango.entries import (
     encode_command,
     packed,
 )
-from raftdjango.entries import entry_pb2 as pb
-from raftdjango.entries.locked_rows import is_write
-from raftdjango.entries.origins import Origin, OriginKind, encode_trailer, read_origin
+from raftdjango.formats.entries import entry_pb2 as pb
+from raftdjango.formats.entries.locked_rows import is_write
+from raftdjango.formats.entries.origins import Origin, OriginKind, encode_trailer, read_origin
 
 NOTES = Table("note", ("id", "text"), (0,))
 ORIGIN = Origin(OriginKind.REQUEST, "POST notes/", "7")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     FORMAT_VERSION,
     Barrier,
     BlindInsert,
@@ -16,7 +16,7 @@ from raftdjango.entries import (
     encode_command,
     packed,
 )
-from raftdjango.entries.outline import Effect, effect_of
+from raftdjango.formats.entries.outline import Effect, effect_of
 
 NOTES = Table("note", ("id", "text"), (0,))
 INSERTS = tuple(BlindInsert(NOTES, (0, 1), (key, "text")) for key in range(3))

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     Command,
     Delete,
     Insert,

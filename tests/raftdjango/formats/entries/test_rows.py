@@ -9,10 +9,10 @@ from contextlib import closing
 import pytest
 from django.utils.safestring import mark_safe
 
-from raftdjango.applier.digests import project_tables, tables_digest
-from raftdjango.entries import MalformedCommand, pack_row, row_digest, unpack_row
-from raftdjango.entries.rows import pack_rows, rows_digest, unpack_rows
-from raftdjango.sql.values import storage_row
+from raftdjango.formats.entries import MalformedCommand, pack_row, row_digest, unpack_row
+from raftdjango.formats.entries.rows import pack_rows, rows_digest, unpack_rows
+from raftdjango.formats.sql.values import storage_row
+from raftdjango.node.applier.digests import project_tables, tables_digest
 
 
 class Number(enum.IntEnum):

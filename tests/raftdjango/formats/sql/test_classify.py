@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.sql.classify import StatementKind, classify, parse
+from raftdjango.formats.sql.classify import StatementKind, classify, parse
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.sql.computed_indexes import computed_indexes, reindex
-from raftdjango.sql.integrity import find_corruption
+from raftdjango.formats.sql.computed_indexes import computed_indexes, reindex
+from raftdjango.formats.sql.integrity import find_corruption
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ import sqlite3
 
 import pytest
 
-from raftdjango.entries.rows import rows_digest
-from raftdjango.sql.determinism import (
+from raftdjango.formats.entries.rows import rows_digest
+from raftdjango.formats.sql.determinism import (
     are_deterministic_parameters,
     is_deterministic_query,
     without_converters,

@@ -35,8 +35,8 @@ def run(*lines):
 @pytest.mark.parametrize(
     "lines",
     [
-        [REPLACE, "import raftdjango.sql.integrity"],
-        ["import raftdjango.sql.integrity", REPLACE, LOAD],
+        [REPLACE, "import raftdjango.formats.sql.integrity"],
+        ["import raftdjango.formats.sql.integrity", REPLACE, LOAD],
         ["from django.db.backends.sqlite3 import base", "base.Database = pysqlite3", LOAD],
     ],
     ids=["first", "after an import", "only in Django"],

@@ -9,8 +9,8 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.fileio.progress import no_progress
-from raftdjango.sql.estimates import ProgressEstimator
+from raftdjango.formats.sql.estimates import ProgressEstimator
+from raftdjango.utils.files.progress import no_progress
 
 
 def test_a_signal_that_comes_while_sqlite_works_raises_what_its_handler_raises() -> None:

@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.sql import integrity
-from raftdjango.sql.integrity import find_corruption
+from raftdjango.formats.sql import integrity
+from raftdjango.formats.sql.integrity import find_corruption
 
 SCHEMA = """
 CREATE TABLE t (a ANY, b ANY) STRICT; CREATE INDEX i ON t (a);

@@ -10,7 +10,7 @@ from django.db import DataError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdjango.sql.json_depth import JSON_DEPTH_MAX, is_nested_too_deeply
+from raftdjango.formats.sql.json_depth import JSON_DEPTH_MAX, is_nested_too_deeply
 from tests.support.backend.models import Reading
 
 pytestmark = pytest.mark.extended

@@ -12,8 +12,8 @@ from django.db.backends.sqlite3._functions import register
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdjango.entries import Pins
-from raftdjango.sql.pinning import TIME_AND_RANDOM_FUNCTIONS, Pinning, nondeterminism_reason
+from raftdjango.formats.entries import Pins
+from raftdjango.formats.sql.pinning import TIME_AND_RANDOM_FUNCTIONS, Pinning, nondeterminism_reason
 
 PINS = Pins(b"seed", "2026-02-03 04:05:06.789")
 NOW = "2026-02-03 04:05:06"

@@ -1,4 +1,4 @@
-"""`raftdjango.sql.schema` reports what a database declares."""
+"""`raftdjango.formats.sql.schema` reports what a database declares."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.sql import schema
+from raftdjango.formats.sql import schema
 
 SCHEMA = """
 CREATE TABLE "Parent" (a text COLLATE NOCASE, b integer, twice AS (b * 2), PRIMARY KEY (b, a));

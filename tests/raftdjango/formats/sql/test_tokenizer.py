@@ -10,8 +10,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.tokenizer import TokenKind, has_keyword, tokenize
+from raftdjango.formats.sql.quoting import quote
+from raftdjango.formats.sql.tokenizer import TokenKind, has_keyword, tokenize
 
 pytestmark = pytest.mark.extended
 

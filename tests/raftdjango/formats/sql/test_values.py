@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdjango.sql.values import NotBindable, adapt_row, bound_row, is_number
+from raftdjango.formats.sql.values import NotBindable, adapt_row, bound_row, is_number
 
 
 @pytest.mark.parametrize("value", [2**63, -(2**63) - 1, object(), [1], 1j])

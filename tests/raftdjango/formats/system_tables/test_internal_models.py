@@ -12,9 +12,9 @@ from raftdjango.celery import send
 from raftdjango.celery.broker.holder import Disposition, Holder
 from raftdjango.celery.models import QueuedTask
 from raftdjango.celery.outbox import deliver
+from raftdjango.formats.system_tables.internal_models import InternalModel
 from raftdjango.locks import lock
 from raftdjango.models import Cluster, History, LockPlace, State
-from raftdjango.system_tables.internal_models import InternalModel
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

@@ -13,14 +13,14 @@ from django.apps import apps
 from django.db import connection, transaction
 from django.utils import timezone
 
-from raftdjango.applier import Applier, open_database
 from raftdjango.celery.broker import queues
 from raftdjango.celery.models import QueuedTask
-from raftdjango.entries import Restore
+from raftdjango.formats.entries import Restore
+from raftdjango.formats.system_tables.statistics import OWN_TABLES
 from raftdjango.models import Cluster, History
+from raftdjango.node.applier import Applier, open_database
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
-from raftdjango.system_tables.statistics import OWN_TABLES
-from tests.raftdjango.applier.replica import Replica, sql
+from tests.raftdjango.node.applier.replica import Replica, sql
 from tests.raftdjango.ops.databases import cluster_database, rows, stock_database
 
 pytestmark = pytest.mark.extended

@@ -6,8 +6,8 @@ import runpy
 
 import pytest
 
+from raftdjango.formats.wire import legacy_texts
 from raftdjango.node.raft.stuck.rejection import OPERATOR_REJECTION_REASON
-from raftdjango.wire import legacy_texts
 from tests.support.harness.releases import SUPPORTED, unpack
 
 

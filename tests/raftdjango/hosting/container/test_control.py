@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.data_dir.on_demand_files import FileLock
+from raftdjango.formats.data_dir.on_demand_files import FileLock
 from raftdjango.hosting.container import control
 from raftdjango.hosting.container.control import IDLE_VARIABLE, Control
 from raftdjango.ops.errors import OperationAborted

@@ -8,8 +8,8 @@ import pytest
 
 from raftdjango.hosting.container import coordinator
 from raftdjango.hosting.container.decision import Decision
+from raftdjango.hosting.container.inquiry import Inquiry
 from raftdjango.hosting.container.pause import Level
-from raftdjango.hosting.container.verdict import Inquiry
 from raftdjango.ops.health.container import Phase
 
 

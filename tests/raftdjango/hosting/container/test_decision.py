@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from raftdjango.archive.missing_writes import Finding
+from raftdjango.formats.archive.missing_writes import Finding
 from raftdjango.hosting.container.decision import CHECKING, WAIT_S, Action, Bucket, Facts, decide
 from raftdjango.ops import archive_claim
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.fileio.ignore_rules import KEPT_COMMENT
 from raftdjango.hosting.container import files
 from raftdjango.ops.health.container_files import check_files
+from raftdjango.utils.files.ignore_rules import KEPT_COMMENT
 from tests.support.waiting import wait_until
 
 

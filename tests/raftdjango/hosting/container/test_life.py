@@ -4,12 +4,12 @@ from functools import partial
 
 import pytest
 
-from raftdjango.data_dir import layout
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.system_tables.site_tables import CONTAINER_TABLE
 from raftdjango.hosting.container.bucket import keep_marker
 from raftdjango.hosting.container.decision import CHECKING
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.text.times import format_time
-from raftdjango.system_tables.site_tables import CONTAINER_TABLE
 from tests.support.simulated_containers.faults import History
 from tests.support.simulated_containers.storage import Volume
 from tests.support.simulated_containers.world import World

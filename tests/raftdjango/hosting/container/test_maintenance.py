@@ -10,10 +10,10 @@ import requests
 
 from raftdjango.hosting.container import coordinator, maintenance
 from raftdjango.hosting.container.decision import Decision
+from raftdjango.hosting.container.inquiry import Verdict
 from raftdjango.hosting.container.maintenance import SETTLE_S, Rivals
 from raftdjango.hosting.container.pause import Level
 from raftdjango.hosting.container.supervisor import Process
-from raftdjango.hosting.container.verdict import Verdict
 from raftdjango.middleware.maintenance_page import MAINTENANCE_PAGE
 from tests.support.waiting import TIMEOUT_S, wait_until
 

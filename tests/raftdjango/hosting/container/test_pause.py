@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 from django.db import connection
 
-from raftdjango.client import kept_connections
+from raftdjango.backends.node_client import kept_connections
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.hosting.container import pause, records
 from raftdjango.hosting.container.pause import Follower, Level, Requester

@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from raftdjango.archive import markers
-from raftdjango.data_dir.claim_files import ClaimFiles
+from raftdjango.formats.archive import markers
+from raftdjango.formats.data_dir.claim_files import ClaimFiles
+from raftdjango.formats.system_tables.schema import project_tables_and_views
 from raftdjango.hosting.container import bucket, decision, gate, records
 from raftdjango.node.archiving.claim import Claim
-from raftdjango.system_tables.schema import project_tables_and_views
 from tests.support.simulated_containers import checks
 from tests.support.simulated_containers.checks import Violation
 from tests.support.simulated_containers.container import Container

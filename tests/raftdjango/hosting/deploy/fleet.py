@@ -23,7 +23,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango import __version__
-from raftdjango.client.retirement import skipped_id
+from raftdjango.backends.node_client.retirement import skipped_id
 from raftdjango.hosting.deploy import (
     console,
     dependencies,
@@ -73,10 +73,10 @@ from raftdjango.hosting.deploy.remote import (
     workers,
 )
 from raftdjango.hosting.deploy.remote.site import Site, ownership_line
-from raftdjango.hosting.raftsite import session
-from raftdjango.machine import polling
+from raftdjango.hosting.over_ssh import session
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils import polling
 from tests.raftdjango.hosting.deploy.proxy_model import PROXY, SOCKET, STANDBY, Caddy, Network
 from tests.raftdjango.hosting.deploy.schema_model import Schema
 

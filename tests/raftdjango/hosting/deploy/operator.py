@@ -9,10 +9,10 @@ from django.core.management.base import BaseCommand
 
 from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.parser import Parser
+from raftdjango.cli.terminal import Terminal
 from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.environment import parse_env_file
-from raftdjango.hosting.raftsite.session import Session
-from raftdjango.management.terminal import Terminal
+from raftdjango.hosting.over_ssh.session import Session
 
 
 class Operator:

@@ -6,9 +6,9 @@ from contextlib import ExitStack
 from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.remote import commands, installed
 from raftdjango.hosting.deploy.request import DeployRequest
-from raftdjango.hosting.raftsite import restore_steps
-from raftdjango.hosting.raftsite.relay import Result
-from raftdjango.hosting.raftsite.session import Session
+from raftdjango.hosting.over_ssh import restore_steps
+from raftdjango.hosting.over_ssh.relay import Result
+from raftdjango.hosting.over_ssh.session import Session
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.pauses import COMMITTING_EVENT, CONFIRMED_EVENT
 from raftdjango.ops.restore.request import RestoreRequest, Source

@@ -5,7 +5,7 @@ A project's `schema` is the number of its migrations, and its code works only wi
 
 from itertools import product
 
-from raftdjango.client.retirement import skipped_id
+from raftdjango.backends.node_client.retirement import skipped_id
 from raftdjango.hosting.cutover.migrating import choose_fit, find_partial_step
 from raftdjango.hosting.deploy.migration_plan import MigrationPlan
 from raftdjango.hosting.deploy.remote.system import StepFailed

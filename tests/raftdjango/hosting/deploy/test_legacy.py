@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from raftdjango.manual.topics import Manual
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.manual.topics import Manual
 from tests.raftdjango.hosting.deploy.fleet import rejection
 
 

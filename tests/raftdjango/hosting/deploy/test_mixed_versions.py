@@ -15,13 +15,13 @@ from django.core.management import call_command
 from django.test import override_settings
 
 from raftdjango import __version__
-from raftdjango.data_dir import plain_peers
+from raftdjango.formats.data_dir import plain_peers
+from raftdjango.formats.wire.authority import authority_certificates, node_key_pair
+from raftdjango.formats.wire.certificate_names import DEPLOY_AUTHORITY
 from raftdjango.hosting.deploy.mixed_versions import MixedVersions
 from raftdjango.hosting.deploy.remote import installed, mixed_versions, proxy, releases
 from raftdjango.ops import certificates
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.wire.authority import authority_certificates, node_key_pair
-from raftdjango.wire.certificate_names import DEPLOY_AUTHORITY
 
 HOSTS = {"n1": "192.0.2.1", "n2": "two.invalid", "n3": "2001:db8::3"}
 NODES = {

@@ -3,9 +3,9 @@
 import pytest
 
 from raftdjango.hosting.deploy import environment
-from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.site_record import is_production
+from raftdjango.utils.advice import SITE_OPTION_VARIABLE
 from tests.raftdjango.hosting.deploy.fleet import RAFTNODE
 from tests.raftdjango.hosting.deploy.operator import Operator
 

@@ -9,9 +9,9 @@ from itertools import pairwise
 import pytest
 
 from raftdjango import __version__
+from raftdjango.formats.wire.releases import is_at_least, is_supported, upgrade_path
 from raftdjango.hosting.deploy.remote import installed
-from raftdjango.manual.topics import Manual
-from raftdjango.wire.releases import is_at_least, is_supported, upgrade_path
+from raftdjango.utils.manual.topics import Manual
 from tests import ROOT
 from tests.raftdjango.hosting.deploy.fleet import RAFTNODE, WEB, rejection
 from tests.support.harness.releases import COMMITS
@@ -62,7 +62,9 @@ def test_each_advised_version_accepts_the_version_before_it(release):
     assert is_supported(path[-1])
     for before, advised in pairwise(path):
         source = subprocess.check_output(
-            ["git", "show", f"{COMMITS[advised]}:raftdjango/wire/releases.py"], cwd=ROOT, text=True
+            ["git", "show", f"{COMMITS[advised]}:raftdjango/wire/releases.py"],
+            cwd=ROOT,
+            text=True,
         )
         (oldest,) = re.findall(r'^OLDEST_SUPPORTED = "(.+)"', source, re.MULTILINE)
         assert is_at_least(before, oldest)

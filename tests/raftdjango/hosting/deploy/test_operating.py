@@ -9,10 +9,10 @@ from unittest import mock
 
 import pytest
 
+from raftdjango.formats.wire.relay import MESSAGE_PREFIX
 from raftdjango.hosting.deploy.remote import commands, cutover, installed, lifecycle, resuming
-from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.wire.relay import MESSAGE_PREFIX
+from raftdjango.utils.advice import COMPUTER
 from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.deploy.fleet import CELERY, RAFTNODE, WEB, Host, Interrupted
 from tests.raftdjango.hosting.deploy.proxy_model import PROXY, Balancer

@@ -15,6 +15,7 @@ from raftdjango.hosting.deploy.migration_plan import make_plan
 from raftdjango.hosting.deploy.release_analysis import _read_sources
 from raftdjango.hosting.deploy.remote import analysis, installed, project_process
 from raftdjango.hosting.deploy.remote.system import StepFailed
+from raftdjango.integration import migration_analysis
 from raftdjango.ops.errors import OperationAborted
 from tests import ROOT
 from tests.support.harness.forked_python import run_python
@@ -59,10 +60,11 @@ def model(label, *fields):
 
 def _sources_with_file_names():
     """Wrap the analysis's modules, so that coverage.py can tell which file each came from."""
-    return {
-        name: f"exec(compile({source!r}, {find_spec(name).origin!r}, 'exec'))"
-        for name, source in _read_sources().items()
-    }
+    sources = {}
+    for name, source in _read_sources().items():
+        spec = find_spec(name.replace(release_analysis.SENT_NAME, migration_analysis.__name__))
+        sources[name] = f"exec(compile({source!r}, {spec.origin!r}, 'exec'))"
+    return sources
 
 
 class TinySite:

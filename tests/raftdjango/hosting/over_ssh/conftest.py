@@ -2,7 +2,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.raftdjango.hosting.raftsite.machines import start_hosts
+from tests.raftdjango.hosting.over_ssh.machines import start_hosts
 
 
 @pytest.fixture

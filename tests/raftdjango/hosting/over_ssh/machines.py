@@ -19,7 +19,7 @@ from raftdjango import __version__
 from raftdjango.hosting.deploy import machine
 from raftdjango.hosting.deploy.config import Config
 from raftdjango.hosting.deploy.remote import bundle
-from raftdjango.hosting.raftsite import relay
+from raftdjango.hosting.over_ssh import relay
 from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.deploy.ssh_server import REMOTE_PYTHON, Server, configure_client
 

@@ -2,8 +2,8 @@
 
 import json
 
+from raftdjango.formats.wire.relay import MESSAGE_PREFIX, QUESTION_PREFIX
 from raftdjango.ops.restore.pauses import COMMITTING_EVENT, CONFIRMED_EVENT
-from raftdjango.wire.relay import MESSAGE_PREFIX, QUESTION_PREFIX
 
 PAUSED = ["kill celery", "stop celery", "stop web"]
 FITS = json.dumps({"misfit": None})

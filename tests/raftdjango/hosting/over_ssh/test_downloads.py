@@ -5,14 +5,14 @@ import re
 import pytest
 
 from raftdjango.cli import context
+from raftdjango.formats.wire.relay import MESSAGE_PREFIX
 from raftdjango.hosting.deploy import environment
 from raftdjango.hosting.deploy.console import Console
-from raftdjango.hosting.raftsite import saved_secrets
+from raftdjango.hosting.over_ssh import saved_secrets
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.wire.relay import MESSAGE_PREFIX
 from tests.raftdjango.cli.script import raftdjango
-from tests.raftdjango.hosting.raftsite.machines import OLD, error_of, run
+from tests.raftdjango.hosting.over_ssh.machines import OLD, error_of, run
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("ssh")

@@ -11,16 +11,16 @@ from django.core import signing
 from django.core.management import call_command
 from django.db import connection
 
-from raftdjango.fileio.locations import DirectoryLocation
+from raftdjango.cli.terminal import Terminal
 from raftdjango.hosting.cutover import records
-from raftdjango.hosting.raftsite import import_files, importing, restore_steps
-from raftdjango.management.terminal import Terminal
+from raftdjango.hosting.over_ssh import import_files, importing, restore_steps
 from raftdjango.ops.backups.manifest import save_backup
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files.locations import DirectoryLocation
 from tests.raftdjango.cli.script import raftdjango
-from tests.raftdjango.hosting.raftsite import restore_script
-from tests.raftdjango.hosting.raftsite.machines import error_of, run
-from tests.raftdjango.hosting.raftsite.restore_script import AFTER
+from tests.raftdjango.hosting.over_ssh import restore_script
+from tests.raftdjango.hosting.over_ssh.machines import error_of, run
+from tests.raftdjango.hosting.over_ssh.restore_script import AFTER
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("ssh")

@@ -7,7 +7,7 @@ import pytest
 from raftdjango.cli.commands import logs
 from raftdjango.hosting.deploy.remote import inspection
 from tests.raftdjango.cli.script import raftdjango
-from tests.raftdjango.hosting.raftsite.machines import error_of, run
+from tests.raftdjango.hosting.over_ssh.machines import error_of, run
 
 pytestmark = pytest.mark.needs("ssh")
 

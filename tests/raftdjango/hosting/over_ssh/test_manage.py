@@ -4,7 +4,7 @@ import os
 import pytest
 
 from tests.raftdjango.cli.script import raftdjango
-from tests.raftdjango.hosting.raftsite.machines import error_of, python_script, run
+from tests.raftdjango.hosting.over_ssh.machines import error_of, python_script, run
 
 pytestmark = pytest.mark.needs("ssh")
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.raftdjango.cli.script import raftdjango
-from tests.raftdjango.hosting.raftsite.machines import NEW
+from tests.raftdjango.hosting.over_ssh.machines import NEW
 
 pytestmark = pytest.mark.needs("ssh")
 

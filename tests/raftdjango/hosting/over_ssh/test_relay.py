@@ -9,20 +9,20 @@ import pytest
 from raftdjango.cli import context
 from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.remote import inspection
-from raftdjango.hosting.raftsite.relay import run_raftctl
-from raftdjango.hosting.raftsite.session import Session
-from raftdjango.messages.advice import SITE_OPTION_VARIABLE
+from raftdjango.hosting.over_ssh.relay import run_raftctl
+from raftdjango.hosting.over_ssh.session import Session
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import UsageError
-from tests.raftdjango.hosting.raftsite.machines import NEW, error_of, run
+from raftdjango.utils.advice import SITE_OPTION_VARIABLE
+from tests.raftdjango.hosting.over_ssh.machines import NEW, error_of, run
 
 pytestmark = pytest.mark.needs("ssh")
 
 CONVERSATION = """
 from django.core.management import BaseCommand
-from raftdjango.management.relayed_terminal import RelayedTerminal
+from raftdjango.cli.relayed_terminal import RelayedTerminal
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.messages.advice import command
+from raftdjango.utils.advice import command
 terminal = RelayedTerminal(BaseCommand(), wants_json=False, assume_yes=False)
 terminal.say("top-secret staging: " + command("status"))
 progress = terminal.step("Copying")

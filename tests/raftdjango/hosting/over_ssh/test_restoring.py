@@ -5,14 +5,14 @@ import re
 
 import pytest
 
+from raftdjango.cli.terminal import Terminal
 from raftdjango.hosting.deploy import retained
-from raftdjango.hosting.raftsite import restore_steps
-from raftdjango.hosting.raftsite.operating import SiteServices
-from raftdjango.management.terminal import Terminal
+from raftdjango.hosting.over_ssh import restore_steps
+from raftdjango.hosting.over_ssh.operating import SiteServices
 from raftdjango.ops.text import times
 from tests.raftdjango.cli.script import raftdjango
-from tests.raftdjango.hosting.raftsite.machines import NEW, OLD, SYSTEMCTL
-from tests.raftdjango.hosting.raftsite.restore_script import AFTER, CLOSED, FITS, PAUSED, install
+from tests.raftdjango.hosting.over_ssh.machines import NEW, OLD, SYSTEMCTL
+from tests.raftdjango.hosting.over_ssh.restore_script import AFTER, CLOSED, FITS, PAUSED, install
 from tests.raftdjango.ops.databases import stock_database
 
 pytestmark = pytest.mark.needs("ssh")

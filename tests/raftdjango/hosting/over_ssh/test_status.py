@@ -6,11 +6,11 @@ import pytest
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.services import describe_maintenance, describe_stopped_unit
+from raftdjango.ops.health.site_health import add_problems, to_json
 from raftdjango.ops.health.site_view import build_site_view
-from raftdjango.ops.health.verdict import add_problems, to_json
 from tests.raftdjango.admin.statuses import member, status
 from tests.raftdjango.cli.script import raftdjango
-from tests.raftdjango.hosting.raftsite.machines import NEW, OLD, run
+from tests.raftdjango.hosting.over_ssh.machines import NEW, OLD, run
 
 pytestmark = pytest.mark.needs("ssh")
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from raftdjango.formats.wire.authority import authority_certificates
 from raftdjango.hosting.proxy import routing
 from raftdjango.hosting.proxy.options import Forwarding, Proxy
-from raftdjango.wire.authority import authority_certificates
 from tests.raftdjango.hosting.proxy.machines import Machine
 from tests.support.needs import CURRENT_CADDY, find
 from tests.support.waiting import TIMEOUT_S

@@ -7,7 +7,7 @@ import subprocess
 from contextlib import closing
 from http.client import HTTPSConnection
 
-from raftdjango.wire.authority import authority_certificates, node_key_pair
+from raftdjango.formats.wire.authority import authority_certificates, node_key_pair
 from tests.raftdjango.hosting.proxy.conftest import new_address
 from tests.support.needs import find
 from tests.support.waiting import wait_until

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from django.core.management import CommandError
 
-from raftdjango.wire.authority import authority_certificates, node_key_pair
-from raftdjango.wire.certificate_names import to_der
+from raftdjango.formats.wire.authority import authority_certificates, node_key_pair
+from raftdjango.formats.wire.certificate_names import to_der
 from tests.raftdjango.hosting.systemd.units import as_systemd_reads, out, write
 from tests.raftdjango.node.link.http.certificates import issue
 from tests.support.needs import find

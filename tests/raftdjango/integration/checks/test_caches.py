@@ -3,7 +3,7 @@ from django.core.cache import caches
 from django.core.checks import run_checks
 from django.core.exceptions import ImproperlyConfigured
 
-from raftdjango.checks.caches import BACKEND
+from raftdjango.integration.checks.caches import BACKEND
 
 
 def messages(settings, config):

@@ -9,7 +9,7 @@ import pytest
 from asgiref.sync import AsyncToSync
 
 from raftdjango.channels import calling_thread
-from raftdjango.checks.channel_layers import BACKEND, check_channel_layers
+from raftdjango.integration.checks.channel_layers import BACKEND, check_channel_layers
 
 
 class ExcludingRouter:

@@ -14,18 +14,19 @@ from django.db import models
 from django.test import override_settings
 from django.test.utils import isolate_apps
 
-from raftdjango import checks, conf
-from raftdjango.checks import local_state
-from raftdjango.fileio import permissions
+from raftdjango import conf
+from raftdjango.integration import checks
+from raftdjango.integration.checks import local_state
 from raftdjango.middleware import RetryMiddleware
 from raftdjango.models import ReplicatedModel
+from raftdjango.utils.files import permissions
 from tests import ROOT
 from tests.raftdjango.ops.databases import stock_database
 from tests.support.harness.forked_python import run_python_text
 
 DOCS = ROOT / "docs/ref/checks.md"
 SOURCES = [
-    *sorted((ROOT / "raftdjango/checks").glob("*.py")),
+    *sorted((ROOT / "raftdjango/integration/checks").glob("*.py")),
     ROOT / "raftdjango/celery/checks.py",
     ROOT / "raftdjango/celery/django_tasks/backend.py",
 ]
@@ -158,12 +159,12 @@ class TestSettings:
         assert "hunter2" not in f"{messages['E003'].msg}{messages['E003'].hint}"
 
     def test_every_setting_has_a_validator_and_vice_versa(self) -> None:
-        from raftdjango.checks.validators import VALIDATORS
+        from raftdjango.integration.checks.validators import VALIDATORS
 
         assert set(VALIDATORS) == set(conf.KEYS)
 
     def test_defaults_pass_their_validators(self) -> None:
-        from raftdjango.checks.validators import VALIDATORS
+        from raftdjango.integration.checks.validators import VALIDATORS
 
         defaults = {key: getattr(conf.Settings(), key.lower()) for key in VALIDATORS}
         assert [key for key, (good, _) in VALIDATORS.items() if not good(defaults[key])] == []
@@ -213,7 +214,7 @@ class TestDatabases:
                 with pytest.raises(ImproperlyConfigured, match=r"DATABASES\['default'\]\['NAME'\]"):
                     ask()
 
-    @isolate_apps("tests.raftdjango.checks")
+    @isolate_apps("tests.raftdjango.integration.checks")
     def test_foreign_key_across_databases_is_reported(self, settings: Any) -> None:
         class Local(models.Model):
             class Meta:
@@ -239,7 +240,7 @@ class TestDatabases:
             "checks.Order_many.local",
         }
 
-    @isolate_apps("tests.raftdjango.checks")
+    @isolate_apps("tests.raftdjango.integration.checks")
     def test_a_replicated_model_needs_its_router(self) -> None:
         class Flag(ReplicatedModel):
             class Meta:
@@ -252,7 +253,7 @@ class TestDatabases:
             with override_settings(DATABASE_ROUTERS=re.findall(r"'(\S+)'", message.hint)):
                 assert self.messages_about([Flag]) == []
 
-    @isolate_apps("tests.raftdjango.checks")
+    @isolate_apps("tests.raftdjango.integration.checks")
     def test_raftdjango_table_prefix_is_reserved(self) -> None:
         class Mine(models.Model):
             class Meta:
@@ -262,7 +263,7 @@ class TestDatabases:
         with override_settings(DATABASES={"default": replicated()}):
             assert [m.id for m in self.messages_about([Mine])] == ["raftdjango.E025"]
 
-    @isolate_apps("tests.raftdjango.checks")
+    @isolate_apps("tests.raftdjango.integration.checks")
     def test_geodjango_needs_another_database(self, settings: Any) -> None:
         class PointField(models.Field):  # GeoDjango's field cannot be imported without GDAL.
             geom_type = "POINT"
@@ -311,7 +312,9 @@ class TestDatabases:
 
     @staticmethod
     def messages_about(shown: list[Any]) -> list[CheckMessage]:
-        with mock.patch("raftdjango.checks.databases.apps.get_models", return_value=shown):
+        with mock.patch(
+            "raftdjango.integration.checks.databases.apps.get_models", return_value=shown
+        ):
             return [*checks.check_databases(), *checks.check_models()]
 
 

@@ -3,7 +3,7 @@ from types import SimpleNamespace
 import pytest
 from django.core.files.storage import FileSystemStorage, InMemoryStorage
 
-from raftdjango.checks import compressor
+from raftdjango.integration.checks import compressor
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from django.test import override_settings
 
-from raftdjango.checks.settings import check_settings
+from raftdjango.integration.checks.settings import check_settings
 
 
 def found(value: Any) -> list[str]:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftdjango import checks
-from raftdjango.checks import one_machine
+from raftdjango.integration import checks
+from raftdjango.integration.checks import one_machine
 
 pytestmark = pytest.mark.extended
 

@@ -7,8 +7,8 @@ from django.core.files.storage import FileSystemStorage
 from django.urls import path
 from django.views import View, static
 
-from raftdjango.checks import other_apps
 from raftdjango.conf import ENGINE
+from raftdjango.integration.checks import other_apps
 from raftdjango.settings import configure
 from raftdjango.storage import ReplicatedStorage
 

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.checks import queue_workers
 from raftdjango.hosting.deploy.declared import check_jobs_and_processes
+from raftdjango.integration.checks import queue_workers
 from raftdjango.settings.deploy import parse_deploy
 from raftdjango.settings.queue_workers import missing_workers
 

@@ -8,9 +8,9 @@ import celery
 import pytest
 from django.core.cache.backends.locmem import LocMemCache
 
-from raftdjango import checks
-from raftdjango.checks import local_state, servers
 from raftdjango.conf import ENGINE
+from raftdjango.integration import checks
+from raftdjango.integration.checks import local_state, servers
 from raftdjango.settings import configure
 from tests import ROOT
 from tests.support.harness.forked_python import run_python_text

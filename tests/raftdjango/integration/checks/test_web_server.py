@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 from whitenoise.middleware import WhiteNoiseMiddleware
 
-from raftdjango.checks import check_health_url, check_static_files, web_server
+from raftdjango.integration.checks import check_health_url, check_static_files, web_server
 
 HEALTH = "raftdjango.middleware.HealthCheckMiddleware"
 SECURITY = "django.middleware.security.SecurityMiddleware"

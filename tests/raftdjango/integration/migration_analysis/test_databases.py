@@ -4,7 +4,7 @@ import pytest
 from django.db import connection
 
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.migration_analysis.databases import catch_up
+from raftdjango.integration.migration_analysis.databases import catch_up
 
 
 def test_only_a_database_in_service_is_read_consistently(transactional_db):

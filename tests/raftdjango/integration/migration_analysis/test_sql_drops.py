@@ -3,8 +3,8 @@
 import pytest
 from django.db.migrations import RunSQL
 
-from raftdjango.migration_analysis.losses import find_sql_drops
-from raftdjango.migration_analysis.steps import Effect
+from raftdjango.integration.migration_analysis.losses import find_sql_drops
+from raftdjango.integration.migration_analysis.steps import Effect
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ from django.db.migrations.state import ProjectState
 from django.db.models.functions import Abs
 from django.db.utils import ConnectionHandler
 
-from raftdjango.migration_analysis.schema import tables_of
-from raftdjango.migration_analysis.steps import Effects
+from raftdjango.integration.migration_analysis.schema import tables_of
+from raftdjango.integration.migration_analysis.steps import Effects
 
 pytestmark = pytest.mark.extended
 

@@ -8,7 +8,7 @@ import pytest
 from django.apps import apps
 from django.db.models.signals import pre_save
 
-from raftdjango.patches import database_tasks
+from raftdjango.integration.patches import database_tasks
 
 pytestmark = pytest.mark.extended
 

@@ -17,14 +17,14 @@ from django.utils.log import AdminEmailHandler
 from rest_framework.response import Response
 from rest_framework.views import APIView
 
-from raftdjango.admission.rejections import rejection_response
-from raftdjango.client.socket import SocketClient
-from raftdjango.data_dir import layout
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.exceptions import ClusterUnavailable, last_outage_error
-from raftdjango.fileio.forks import PerProcess
+from raftdjango.formats.data_dir import layout
+from raftdjango.integration.patches import error_emails
+from raftdjango.middleware.admission.rejections import rejection_response
 from raftdjango.ops.alerts import monitor
-from raftdjango.patches import error_emails
 from raftdjango.testing.faults import inject, unavailable, uncertain
+from raftdjango.utils.forks import PerProcess
 from tests.support.backend.models import Tag
 from tests.support.waiting import TIMEOUT_S
 

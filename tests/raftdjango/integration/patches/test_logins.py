@@ -218,5 +218,7 @@ def test_patches_do_not_expose_the_password_in_error_reports(on_hash):
     with pytest.raises(RuntimeError) as raised, transaction.atomic():
         authenticate(**CREDENTIALS)
     frames = ExceptionReporter(None, raised.type, raised.value, raised.tb).get_traceback_frames()
-    (frame,) = [frame for frame in frames if frame["filename"].endswith("patches/logins.py")]
+    (frame,) = [
+        frame for frame in frames if frame["filename"].endswith("integration/patches/logins.py")
+    ]
     assert CREDENTIALS["password"] not in repr(frame["vars"])

@@ -20,13 +20,17 @@ from django.core.management import BaseCommand, call_command
 from django.db import connection, transaction
 from django.dispatch import Signal
 
+from raftdjango.backends.node_client import origins, proposal_ids, work
+from raftdjango.backends.node_client.ids import ORIGIN_SLICE
 from raftdjango.backends.sqlite3 import read_waits
-from raftdjango.client import origins, proposal_ids, work
-from raftdjango.client.ids import ORIGIN_SLICE
 from raftdjango.consistency import linearizable
-from raftdjango.entries.origins import OriginKind
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.patches.messages import HUEY_APP, TASKS_BACKPORT_APP, mark_tasks_and_messages
+from raftdjango.formats.entries.origins import OriginKind
+from raftdjango.integration.patches.messages import (
+    HUEY_APP,
+    TASKS_BACKPORT_APP,
+    mark_tasks_and_messages,
+)
 from tests.support.backend.consistency_support import balance, clock, node
 from tests.support.backend.models import Account
 

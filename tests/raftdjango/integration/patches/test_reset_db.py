@@ -9,7 +9,7 @@ from django.core.management import CommandError, call_command
 from django.dispatch import Signal
 
 from raftdjango.conf import ENGINE
-from raftdjango.patches.reset_db import advise_on_reset_db
+from raftdjango.integration.patches.reset_db import advise_on_reset_db
 from tests.support.backend.models import Account
 
 REJECTION = CommandError(f"Unknown database engine {ENGINE}")

@@ -15,7 +15,7 @@ from django.test import TransactionTestCase
 from django.utils import timezone
 
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.patches import sessions
+from raftdjango.integration.patches import sessions
 from raftdjango.testing import runs
 from tests.support.waiting import TIMEOUT_S
 

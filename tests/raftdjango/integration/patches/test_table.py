@@ -24,11 +24,17 @@ import pytest
 from django.core.cache.backends.db import DatabaseCache
 from django.test import override_settings
 
-from raftdjango.checks import check_django
-from raftdjango.patches import table
-from raftdjango.patches.table import FEATURES, IMPORTED_INTERNALS, NEWEST_TESTED
+from raftdjango.integration.checks import check_django
+from raftdjango.integration.patches import table
+from raftdjango.integration.patches.table import FEATURES, IMPORTED_INTERNALS, NEWEST_TESTED
 from tests import ROOT
-from tests.raftdjango.patches.product_source import PRODUCT, is_self, last_part, module_of, sources
+from tests.raftdjango.integration.patches.product_source import (
+    PRODUCT,
+    is_self,
+    last_part,
+    module_of,
+    sources,
+)
 
 pytestmark = pytest.mark.extended
 
@@ -49,7 +55,7 @@ SETS_BY_VARIABLE = {
     "cache/cachalot.py": "the classes in our own compiler module",
     "celery/pauses.py": "attributes of a task",
     "cli/arguments.py": "the parsed options of a command",
-    "fileio/s3_checksums.py": "the client configuration of a storage for backups",
+    "utils/files/s3_checksums.py": "the client configuration of a storage for backups",
     "management/migration_transaction.py": "Migration.apply and unapply, which are in the table",
     "middleware/decorators.py": "our own marker on a view",
     "middleware/errors.py": "a record of our own on a request",
@@ -57,8 +63,8 @@ SETS_BY_VARIABLE = {
     "node/link/direct.py": "the methods of our own subclasses",
     "ops/conversion/migrating.py": "the settings of its own process",
     "ops/restore/periodic_tasks.py": "the fields of a model instance",
-    "patches/shards.py": "a record of our own on a query",
-    "patches/table.py": "the patches",
+    "integration/patches/shards.py": "a record of our own on a query",
+    "integration/patches/table.py": "the patches",
 }
 """The files that call `setattr()` on objects other than `self`, and what each file sets."""
 INSPECTING_SCRIPTS = {
@@ -163,11 +169,13 @@ def test_the_table_has_every_private_name_that_the_code_uses_and_no_other() -> N
         (file, name)
         for file, tree in sources().items()
         # Some Prometheus names coincide with Django's private names.
-        if file not in {"patches/table.py", "api/metrics.py"}
+        if file not in {"integration/patches/table.py", "ops/api/metrics.py"}
         for name in private_names_used(tree, module_of(file))
     }
     unknown = sorted(usage for usage in used if usage[1] not in KNOWN)
-    assert not unknown, "Add them to patches/table.py or, if they are not Django's, to OF_OTHERS."
+    assert not unknown, (
+        "Add them to integration/patches/table.py or, if they are not Django's, to OF_OTHERS."
+    )
     patched = {last_part(name) for feature in FEATURES for name in feature.patches}
     assert {name for name in KNOWN if name[0] == "_"} - patched <= {name for _, name in used}
 
@@ -343,7 +351,7 @@ def test_a_newer_django_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def assert_reported(names: list[str]) -> None:
     """Start a project with these names removed from Django, and verify the check messages."""
-    command = [sys.executable, "-m", "tests.raftdjango.patches.without_names", *names]
+    command = [sys.executable, "-m", "tests.raftdjango.integration.patches.without_names", *names]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
 

@@ -1,6 +1,6 @@
 """Start a project that uses every feature, after renaming some of Django's internals.
 
-`python -m tests.raftdjango.patches.without_names NAME...` prints the checks' messages about Django as JSON.
+`python -m tests.raftdjango.integration.patches.without_names NAME...` prints the checks' messages about Django as JSON.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def main(names: list[str]) -> None:
     cache = {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "cache"}
     settings.configure(**project, CACHES={"default": cache})
     django.setup()
-    from raftdjango.checks import check_django
+    from raftdjango.integration.checks import check_django
     from raftdjango.testing import runs
 
     runs.scratch = object()  # One feature is needed only during a test run.

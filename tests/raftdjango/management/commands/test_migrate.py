@@ -18,15 +18,15 @@ from django.db.models.signals import post_migrate, pre_migrate
 from django.test import TestCase, TransactionTestCase
 
 from raftdjango.backends.sqlite3.read_waits import ReadWaiter
-from raftdjango.entries import Body, Statement, WriteSet, decode_command
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
     MigrationLockLost,
     TransactionConflict,
 )
-from raftdjango.management import migration_lease
-from raftdjango.management.migration_lease import MigrationLease
+from raftdjango.formats.entries import Body, Statement, WriteSet, decode_command
+from raftdjango.integration import migration_lease
+from raftdjango.integration.migration_lease import MigrationLease
 from tests.raftdjango.management.unapplied import sessions_unapplied
 from tests.support.backend.helpers import elsewhere, raw, together
 from tests.support.backend.models import Tag

@@ -16,7 +16,7 @@ from django.db.models import F
 from django.test import TransactionTestCase
 
 from raftdjango.backends.sqlite3 import backfills
-from raftdjango.entries import Statement, WriteSet
+from raftdjango.formats.entries import Statement, WriteSet
 from tests.raftdjango.management.unapplied import sessions_unapplied
 from tests.support.backend.helpers import raw
 from tests.support.backend.large_changes import every_change_is_large

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
-from raftdjango.client.peer_trust import client_context
+from raftdjango.backends.node_client.peer_trust import client_context
 from raftdjango.conf import Settings
+from raftdjango.formats.wire.authority import authority_certificates
 from raftdjango.node.link.http.tls import ServerCertificate
-from raftdjango.wire.authority import authority_certificates
 
 NODES = {"n1": "https://10.0.0.1:7001", "n2": "https://App2.example:7001", "n3": "http://[::1]:1"}
 

@@ -17,18 +17,18 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.cli.commands.vacuum import Vacuum
 from raftdjango.cli.operation import Operation
-from raftdjango.client.socket import SocketClient
 from raftdjango.conf import get_settings
-from raftdjango.data_dir.lock import DataDirLock
+from raftdjango.formats.data_dir.lock import DataDirLock
 from raftdjango.management.commands.raftctl import Command
-from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.health import overview
 from raftdjango.ops.health.status import format_time_ago
 from raftdjango.ops.repair import reject, verify
 from raftdjango.ops.text.tables import format_table
+from raftdjango.utils.advice import SITE_OPTION_VARIABLE
 from tests import ROOT
 from tests.raftdjango.management.commands.calling import raftctl
 from tests.support.fake_status import (

@@ -1,6 +1,6 @@
 import pytest
 
-from raftdjango.admission import gate, slots
+from raftdjango.middleware.admission import gate, slots
 
 
 class Clock:

@@ -4,12 +4,17 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.admission import gate as limits
-from raftdjango.admission import slots
-from raftdjango.admission.gate import Overloaded, RequestGate
-from raftdjango.admission.lanes import WAITING_READS_MAX, WAITING_WRITES_MAX, Kind
-from raftdjango.client.callers import current_caller
-from tests.raftdjango.admission.tickets import arrive, grant_lock, has_started, start_waiting
+from raftdjango.backends.node_client.callers import current_caller
+from raftdjango.middleware.admission import gate as limits
+from raftdjango.middleware.admission import slots
+from raftdjango.middleware.admission.gate import Overloaded, RequestGate
+from raftdjango.middleware.admission.lanes import WAITING_READS_MAX, WAITING_WRITES_MAX, Kind
+from tests.raftdjango.middleware.admission.tickets import (
+    arrive,
+    grant_lock,
+    has_started,
+    start_waiting,
+)
 
 
 @pytest.fixture

@@ -6,12 +6,12 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.admission import entering, pace
-from raftdjango.admission import gate as gate_module
-from raftdjango.admission.gate import RequestGate
-from raftdjango.admission.lanes import RUSH_BACKLOG_MIN, Kind
-from raftdjango.admission.pace import ThreadTimes
-from tests.raftdjango.admission.tickets import arrive, has_started
+from raftdjango.middleware.admission import entering, pace
+from raftdjango.middleware.admission import gate as gate_module
+from raftdjango.middleware.admission.gate import RequestGate
+from raftdjango.middleware.admission.lanes import RUSH_BACKLOG_MIN, Kind
+from raftdjango.middleware.admission.pace import ThreadTimes
+from tests.raftdjango.middleware.admission.tickets import arrive, has_started
 
 
 class Rush:

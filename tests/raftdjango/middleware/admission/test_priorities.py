@@ -11,10 +11,10 @@ from django.urls import path, re_path, register_converter
 from django.urls.converters import StringConverter
 
 from raftdjango.admin import ClusterAdmin
-from raftdjango.admission.entering import admit
-from raftdjango.admission.gate import Overloaded, RequestGate
-from raftdjango.admission.lanes import Kind
-from raftdjango.admission.priorities import kind_of
+from raftdjango.middleware.admission.entering import admit
+from raftdjango.middleware.admission.gate import Overloaded, RequestGate
+from raftdjango.middleware.admission.lanes import Kind
+from raftdjango.middleware.admission.priorities import kind_of
 from raftdjango.models import Cluster
 from raftdjango.web import asgi_gate, wsgi
 
@@ -106,6 +106,6 @@ def test_the_wsgi_server_decodes_the_path():
         "SCRIPT_NAME": "/shop",
         "PATH_INFO": "/büro/raftdjango/cluster/".encode().decode("latin-1"),
     }
-    with mock.patch("raftdjango.admission.entering.report_rejection"):
+    with mock.patch("raftdjango.middleware.admission.entering.report_rejection"):
         wsgi.ProxiedApplication(mock.Mock(), gate)(environ, mock.Mock())
     assert gate.enter.call_args.args[0].kind is Kind.OPERATOR

@@ -7,10 +7,10 @@ from collections import deque
 
 import pytest
 
-from raftdjango.admission.gate import Overloaded, RequestGate
 from raftdjango.backends.sqlite3.lock_queue import REQUESTERS_MAX
-from raftdjango.write_lock.node import RESEND_INTERVAL_S
-from tests.raftdjango.admission.tickets import arrive, grant_lock
+from raftdjango.middleware.admission.gate import Overloaded, RequestGate
+from raftdjango.node.write_lock.node import RESEND_INTERVAL_S
+from tests.raftdjango.middleware.admission.tickets import arrive, grant_lock
 
 VISITOR_TIMEOUT_S = 30
 

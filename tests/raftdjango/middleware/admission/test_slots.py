@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from raftdjango.admission import slots
+from raftdjango.middleware.admission import slots
 from tests.support.waiting import wait_until
 
 

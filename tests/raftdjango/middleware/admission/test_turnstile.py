@@ -5,10 +5,10 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.admission import entering, turnstile
-from raftdjango.admission.gate import RequestGate
-from raftdjango.admission.lanes import Kind
-from tests.raftdjango.admission.tickets import arrive
+from raftdjango.middleware.admission import entering, turnstile
+from raftdjango.middleware.admission.gate import RequestGate
+from raftdjango.middleware.admission.lanes import Kind
+from tests.raftdjango.middleware.admission.tickets import arrive
 
 
 @pytest.fixture

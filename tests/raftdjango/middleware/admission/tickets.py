@@ -3,8 +3,8 @@
 import threading
 from unittest import mock
 
-from raftdjango.admission.gate import Ticket
-from raftdjango.admission.lanes import Kind
+from raftdjango.middleware.admission.gate import Ticket
+from raftdjango.middleware.admission.lanes import Kind
 
 
 def arrive(gate, kind=Kind.WRITE, *, path="/", body_bytes=0, wake=None):

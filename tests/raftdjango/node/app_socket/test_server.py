@@ -14,9 +14,9 @@ from unittest.mock import Mock
 import pytest
 import uvloop
 
-from raftdjango.entries import ApplyResultKind, Barrier, entry_pb2
+from raftdjango.formats.entries import ApplyResultKind, Barrier, entry_pb2
+from raftdjango.formats.wire import application_pb2
 from raftdjango.node.app_socket import server
-from raftdjango.wire import application_pb2
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table
 from tests.support.waiting import await_until, wait_until
 

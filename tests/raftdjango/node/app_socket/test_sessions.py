@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 
 from raftdjango import __version__
+from raftdjango.formats.wire.application_pb2 import Hello, Request
 from raftdjango.node.app_socket.frames import ParsedRequest
 from raftdjango.node.app_socket.sessions import ClosedSession
-from raftdjango.wire.application_pb2 import Hello, Request
 
 
 def test_a_raftnode_states_its_release_while_its_database_is_closed():

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftdjango.entries import ApplyResultKind, BlindInsert, Table
-from tests.raftdjango.applier.replica import Replica
+from raftdjango.formats.entries import ApplyResultKind, BlindInsert, Table
+from tests.raftdjango.node.applier.replica import Replica
 
 
 def create(node: Replica, table: Table, *names: object) -> list[object]:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.raftdjango.applier.replica import Replica
+from tests.raftdjango.node.applier.replica import Replica
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

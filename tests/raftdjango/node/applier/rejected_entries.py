@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     BlindDelete,
     BlindInsert,
     BlindUpdate,
@@ -18,7 +18,7 @@ from raftdjango.entries import (
     Table,
     Unstage,
 )
-from tests.raftdjango.applier.replica import Replica, sql
+from tests.raftdjango.node.applier.replica import Replica, sql
 
 SCHEMA = (
     "CREATE TABLE parent (id integer PRIMARY KEY AUTOINCREMENT, name text UNIQUE, number int)",

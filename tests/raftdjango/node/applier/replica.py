@@ -5,8 +5,7 @@ from __future__ import annotations
 import sqlite3
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.applier import Applied, Applier, LogEntry, open_database
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     Body,
     Command,
@@ -24,13 +23,14 @@ from raftdjango.entries import (
     encode_command,
     row_digest,
 )
-from raftdjango.entries.rows import rows_digest
+from raftdjango.formats.entries.rows import rows_digest
+from raftdjango.node.applier import Applied, Applier, LogEntry, open_database
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
-    from raftdjango.system_tables.schema import AppliedState
+    from raftdjango.formats.system_tables.schema import AppliedState
 
 PINS = Pins(b"seed", "2026-02-03 04:05:06.789")
 NEVER_MS = 10**9

@@ -11,9 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftdjango.applier import Applier, open_database
-from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResultKind,
     BlindDelete,
     BlindInsert,
@@ -30,14 +28,16 @@ from raftdjango.entries import (
     decode_command,
     encode_command,
 )
-from raftdjango.system_tables.events import (
+from raftdjango.formats.system_tables.events import (
     LEASE_MS,
     RETENTION_MS,
     Position,
     find_subscription,
     read_changes,
 )
-from tests.raftdjango.applier.replica import NEVER_MS, Replica, sql
+from raftdjango.node.applier import Applier, open_database
+from raftdjango.node.applier.outcomes import PRUNE_INTERVAL_ENTRIES
+from tests.raftdjango.node.applier.replica import NEVER_MS, Replica, sql
 
 MakeReplica = Callable[..., Replica]
 ITEM = Table("item", ("id", "name", "n"), (0,))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.entries import ApplyResult, ApplyResultKind, ChangeWhere, Table
-from tests.raftdjango.applier.replica import sql
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind, ChangeWhere, Table
+from tests.raftdjango.node.applier.replica import sql
 
 PARENT = Table("parent", ("id", "size"), (0,))
 CHILD = Table("child", ("id", "parent", "note"), (0,))

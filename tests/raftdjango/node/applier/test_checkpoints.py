@@ -9,9 +9,9 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.applier import checkpoints, engine
-from raftdjango.entries import ApplyResultKind, MigrationLock
-from tests.raftdjango.applier.replica import NEVER_MS, Replica, sql
+from raftdjango.formats.entries import ApplyResultKind, MigrationLock
+from raftdjango.node.applier import checkpoints, engine
+from tests.raftdjango.node.applier.replica import NEVER_MS, Replica, sql
 
 SIZE = 6_000_000
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     Barrier,
@@ -16,8 +16,8 @@ from raftdjango.entries import (
     MigrationLock,
     Table,
 )
-from raftdjango.system_tables.schema import read_state
-from tests.raftdjango.applier.replica import sql
+from raftdjango.formats.system_tables.schema import read_state
+from tests.raftdjango.node.applier.replica import sql
 
 AUTO = "CREATE TABLE auto (id integer PRIMARY KEY AUTOINCREMENT, v)"
 PLAIN = "CREATE TABLE Plain (id INTEGER PRIMARY KEY, v)"

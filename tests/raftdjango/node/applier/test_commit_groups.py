@@ -9,9 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdjango.applier import Applier, LogEntry
-from raftdjango.applier.digests import project_tables, tables_digest
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResultKind,
     Barrier,
     BindIncarnation,
@@ -33,13 +31,15 @@ from raftdjango.entries import (
     encode_command,
     row_digest,
 )
-from tests.raftdjango.applier.replica import PINS, Replica, sql
+from raftdjango.node.applier import Applier, LogEntry
+from raftdjango.node.applier.digests import project_tables, tables_digest
+from tests.raftdjango.node.applier.replica import PINS, Replica, sql
 from tests.support.hypothesis_profile import sweep_examples
 
 pytestmark = pytest.mark.extended
 
 if TYPE_CHECKING:
-    from raftdjango.applier import Applied
+    from raftdjango.node.applier import Applied
 
 DEFERRED = "DEFERRABLE INITIALLY DEFERRED"
 SCHEMA = (

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftdjango.applier import Applier, EnvironmentFault
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     BlindDelete,
@@ -26,9 +25,10 @@ from raftdjango.entries import (
     ValidatedRead,
     row_digest,
 )
-from raftdjango.sql.schema import fold_case
+from raftdjango.formats.sql.schema import fold_case
+from raftdjango.node.applier import Applier, EnvironmentFault
 from raftdjango.testing.applier import verify_digest
-from tests.raftdjango.applier.replica import Replica, sql
+from tests.raftdjango.node.applier.replica import Replica, sql
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdjango.applier.digests import SCHEMA, Digests, database_digests
-from raftdjango.sql.raw_text import RawText
+from raftdjango.formats.sql.raw_text import RawText
+from raftdjango.node.applier.digests import SCHEMA, Digests, database_digests
 
 TABLES = [
     "t (a, b)",

@@ -11,7 +11,21 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.applier import (
+from raftdjango.backends.node_client.local_database import (
+    adoption_instructions,
+    local_outcome,
+    local_state,
+)
+from raftdjango.formats.entries import (
+    FORMAT_VERSION,
+    ApplyResultKind,
+    Insert,
+    Reads,
+    Table,
+    WriteSet,
+)
+from raftdjango.formats.system_tables.schema import project_tables_and_views, read_state
+from raftdjango.node.applier import (
     Applier,
     EnvironmentFault,
     Locked,
@@ -19,12 +33,9 @@ from raftdjango.applier import (
     OutOfOrder,
     open_database,
 )
-from raftdjango.applier.errors import may_be_caused_by_entry
-from raftdjango.client.local_database import adoption_instructions, local_outcome, local_state
-from raftdjango.entries import FORMAT_VERSION, ApplyResultKind, Insert, Reads, Table, WriteSet
-from raftdjango.system_tables.schema import project_tables_and_views, read_state
+from raftdjango.node.applier.errors import may_be_caused_by_entry
 from raftdjango.testing.applier import VerificationFailed, expected_digest, verify_digest
-from tests.raftdjango.applier.replica import Replica, sql
+from tests.raftdjango.node.applier.replica import Replica, sql
 
 T = Table("t", ("id", "v"), (0,))
 SCHEMA = "CREATE TABLE t (id integer PRIMARY KEY, v)"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResultKind,
     Insert,
     InsertStaged,
@@ -12,8 +12,8 @@ from raftdjango.entries import (
     Stage,
     Table,
 )
-from raftdjango.entries.commands import EXACT_FORMAT_VERSION
-from tests.raftdjango.applier.assigned_keys import create
+from raftdjango.formats.entries.commands import EXACT_FORMAT_VERSION
+from tests.raftdjango.node.applier.assigned_keys import create
 
 ITEM = Table("item", ("id", "body"), (0,))
 SCHEMA = "CREATE TABLE item (id INTEGER PRIMARY KEY, body TEXT)"

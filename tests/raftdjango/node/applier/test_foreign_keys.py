@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     BlindDelete,
@@ -17,7 +17,7 @@ from raftdjango.entries import (
     Insert,
     Table,
 )
-from tests.raftdjango.applier.replica import Replica, sql
+from tests.raftdjango.node.applier.replica import Replica, sql
 
 DEFERRED = "DEFERRABLE INITIALLY DEFERRED"
 SCHEMA = (
@@ -218,7 +218,7 @@ def _rows(node: Replica, table: Table) -> list[tuple[object, ...]]:
 
 def _as_operations(node: Replica, transaction: list[tuple[object, ...]]) -> list[object]:
     """Run the transaction on the node's snapshot, roll back, and return the captured operations."""
-    from raftdjango.entries import Delete, Update, row_digest
+    from raftdjango.formats.entries import Delete, Update, row_digest
 
     operations: list[object] = []
     node.connection.execute("PRAGMA foreign_keys = OFF")

@@ -10,9 +10,7 @@ import threading
 
 import pytest
 
-from raftdjango.applier import Applier, ApplyGate, EnvironmentFault, Halted
-from raftdjango.applier.errors import may_be_caused_by_entry
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     FORMAT_VERSION,
     ApplyResultKind,
     BlindInsert,
@@ -21,7 +19,9 @@ from raftdjango.entries import (
     Restore,
     Table,
 )
-from tests.raftdjango.applier.replica import sql
+from raftdjango.node.applier import Applier, ApplyGate, EnvironmentFault, Halted
+from raftdjango.node.applier.errors import may_be_caused_by_entry
+from tests.raftdjango.node.applier.replica import sql
 from tests.support.waiting import wait_until
 
 T = Table("t", ("id", "v"), (0,))

@@ -10,8 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdjango.applier import Applier
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResultKind,
     BlindDelete,
     BlindInsert,
@@ -22,8 +21,9 @@ from raftdjango.entries import (
     ValidatedRead,
     row_digest,
 )
-from tests.raftdjango.applier.assigned_keys import create
-from tests.raftdjango.applier.replica import Replica, sql
+from raftdjango.node.applier import Applier
+from tests.raftdjango.node.applier.assigned_keys import create
+from tests.raftdjango.node.applier.replica import Replica, sql
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.applier import foreign_key_checks, operations
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     FORMAT_VERSION,
     ApplyResultKind,
     Insert,
@@ -14,6 +13,7 @@ from raftdjango.entries import (
     codec,
     packed,
 )
+from raftdjango.node.applier import foreign_key_checks, operations
 
 PARENT = Table("parent", ("id",), (0,))
 CHILD = Table("child", ("id", "parent"), (0,))

@@ -7,8 +7,7 @@ import sqlite3
 import pytest
 from django.db.backends.sqlite3._functions import register
 
-from raftdjango.applier import LogEntry
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     BlindDelete,
@@ -18,10 +17,11 @@ from raftdjango.entries import (
     Update,
     row_digest,
 )
-from raftdjango.sql.pinning import Pinning
-from raftdjango.system_tables.schema import read_state, stored_outcome
+from raftdjango.formats.sql.pinning import Pinning
+from raftdjango.formats.system_tables.schema import read_state, stored_outcome
+from raftdjango.node.applier import LogEntry
 from raftdjango.testing.applier import NestedApplier
-from tests.raftdjango.applier.replica import Replica, sql
+from tests.raftdjango.node.applier.replica import Replica, sql
 
 SCHEMA = (
     "CREATE TABLE p (id integer PRIMARY KEY, at datetime, price decimal, ok bool, k unique)",

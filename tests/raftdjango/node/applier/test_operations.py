@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     BlindDelete,
@@ -17,7 +17,7 @@ from raftdjango.entries import (
     Update,
     row_digest,
 )
-from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.node.applier.replica import sql
 
 THING = Table("thing", ("id", "name", "value"), (0,))
 SCHEMA = "CREATE TABLE thing (id integer PRIMARY KEY AUTOINCREMENT, name text UNIQUE, value)"

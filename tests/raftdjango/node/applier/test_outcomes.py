@@ -5,9 +5,9 @@ All nodes must prune it at the same log index.
 
 from __future__ import annotations
 
-from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES
-from raftdjango.entries import ApplyResult, ApplyResultKind, Barrier, WriteSet
-from raftdjango.system_tables.schema import OUTCOME_GRACE_MS, stored_outcome
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind, Barrier, WriteSet
+from raftdjango.formats.system_tables.schema import OUTCOME_GRACE_MS, stored_outcome
+from raftdjango.node.applier.outcomes import PRUNE_INTERVAL_ENTRIES
 
 APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftdjango.applier import engine
-from tests.raftdjango.applier.replica import Replica, sql
+from raftdjango.node.applier import engine
+from tests.raftdjango.node.applier.replica import Replica, sql
 
 
 def test_page_cache_is_released_at_intervals(tmp_path, monkeypatch):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftdjango.entries import ApplyResultKind, BlindUpdate, Table
-from tests.raftdjango.applier.replica import sql
+from raftdjango.formats.entries import ApplyResultKind, BlindUpdate, Table
+from tests.raftdjango.node.applier.replica import sql
 
 T = Table("t", ("id", "parent", "v"), (0,))
 

@@ -10,9 +10,9 @@ from django.db.backends.sqlite3._functions import _sqlite_regexp
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdjango.applier import regexp as module
-from raftdjango.applier.regexp import regexp
-from raftdjango.entries import ApplyResultKind, Insert, Table
+from raftdjango.formats.entries import ApplyResultKind, Insert, Table
+from raftdjango.node.applier import regexp as module
+from raftdjango.node.applier.regexp import regexp
 from tests.support.waiting import wait_until
 
 WORDS = r"^(\w+\s?)*$"

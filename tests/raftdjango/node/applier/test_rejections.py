@@ -11,9 +11,9 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.applier import open_database
-from raftdjango.entries import ApplyResultKind, BlindInsert, Insert, Subscribe
-from tests.raftdjango.applier.rejected_entries import (
+from raftdjango.formats.entries import ApplyResultKind, BlindInsert, Insert, Subscribe
+from raftdjango.node.applier import open_database
+from tests.raftdjango.node.applier.rejected_entries import (
     CACHE_PAGES,
     CHILD,
     LATE_FAILURES,
@@ -27,8 +27,8 @@ from tests.support.sweeps import sweep_seeds
 
 APPLY_WITH_RELEASE = """
 import pickle, sys
-from raftdjango.applier import LogEntry
-from tests.raftdjango.applier.replica import Replica
+from raftdjango.node.applier import LogEntry
+from tests.raftdjango.node.applier.replica import Replica
 
 outcomes = []
 for batches in pickle.load(sys.stdin.buffer):

@@ -9,11 +9,18 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.applier import Applier, EnvironmentFault, Locked, open_database, restoring
-from raftdjango.applier.restoring import RestoreFileMissing, copy_into
-from raftdjango.entries import ApplyResultKind, Barrier, BlindInsert, KeyLease, Restore, Table
-from raftdjango.sql.schema import database_path
-from tests.raftdjango.applier.replica import Replica, sql
+from raftdjango.formats.entries import (
+    ApplyResultKind,
+    Barrier,
+    BlindInsert,
+    KeyLease,
+    Restore,
+    Table,
+)
+from raftdjango.formats.sql.schema import database_path
+from raftdjango.node.applier import Applier, EnvironmentFault, Locked, open_database, restoring
+from raftdjango.node.applier.restoring import RestoreFileMissing, copy_into
+from tests.raftdjango.node.applier.replica import Replica, sql
 from tests.raftdjango.ops.databases import rows, stock_database
 
 ENTRY = Restore(b"d" * 32)

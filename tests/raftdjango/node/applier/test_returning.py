@@ -8,9 +8,9 @@ from unittest import mock
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.applier import returning
-from raftdjango.entries import BlindInsert, ChangeWhere, InsertStaged, Stage, Table
-from tests.raftdjango.applier.replica import Replica, sql
+from raftdjango.formats.entries import BlindInsert, ChangeWhere, InsertStaged, Stage, Table
+from raftdjango.node.applier import returning
+from tests.raftdjango.node.applier.replica import Replica, sql
 
 T = Table("t", ("id", "parent", "size"), (0,))
 SCHEMA = (

@@ -7,9 +7,15 @@ from random import Random
 
 import pytest
 
-from raftdjango.applier import row_batches
-from raftdjango.entries import FORMAT_VERSION, ApplyResultKind, Insert, RaiseFormatVersion, Table
-from tests.raftdjango.applier.replica import sql
+from raftdjango.formats.entries import (
+    FORMAT_VERSION,
+    ApplyResultKind,
+    Insert,
+    RaiseFormatVersion,
+    Table,
+)
+from raftdjango.node.applier import row_batches
+from tests.raftdjango.node.applier.replica import sql
 
 T = Table("t", ("id", "value", "other"), (0,))
 PLAIN = "CREATE TABLE t (id integer PRIMARY KEY, value UNIQUE, other)"

@@ -7,10 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.applier import Applier, EnvironmentFault, LogEntry, checkpoints
-from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES
-from raftdjango.applier.small_batches import ROW_BYTES_MAX, ROWS_MAX
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResultKind,
     Barrier,
     BlindDelete,
@@ -20,8 +17,11 @@ from raftdjango.entries import (
     KeyLease,
     Table,
 )
-from raftdjango.fileio import sqlite_wal
-from tests.raftdjango.applier.replica import Replica, sql
+from raftdjango.node.applier import Applier, EnvironmentFault, LogEntry, checkpoints
+from raftdjango.node.applier.outcomes import PRUNE_INTERVAL_ENTRIES
+from raftdjango.node.applier.small_batches import ROW_BYTES_MAX, ROWS_MAX
+from raftdjango.utils.files import sqlite_wal
+from tests.raftdjango.node.applier.replica import Replica, sql
 
 SCHEMA = (
     "CREATE TABLE p (id integer PRIMARY KEY, name text, key text UNIQUE)",

@@ -10,10 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore.types import Entry, EntryKind
-from raftdjango.applier import checkpoints, staging
-from raftdjango.applier.digests import compared_tables
-from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResultKind,
     BlindInsert,
     Command,
@@ -28,9 +25,12 @@ from raftdjango.entries import (
     decode_command,
     encode_command,
 )
-from raftdjango.entries.locked_rows import written_rows
+from raftdjango.formats.entries.locked_rows import written_rows
+from raftdjango.node.applier import checkpoints, staging
+from raftdjango.node.applier.digests import compared_tables
+from raftdjango.node.applier.outcomes import PRUNE_INTERVAL_ENTRIES
 from raftdjango.node.database.applier_runner import apply_log
-from tests.raftdjango.applier.replica import Replica
+from tests.raftdjango.node.applier.replica import Replica
 from tests.raftdjango.ops.databases import stock_database
 
 SCHEMA = (

@@ -6,8 +6,7 @@ import sqlite3
 
 import pytest
 
-from raftdjango.applier.errors import is_deterministic
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     REJECT_FORMAT_VERSION,
     ApplyResult,
     ApplyResultKind,
@@ -16,7 +15,8 @@ from raftdjango.entries import (
     Pins,
     Table,
 )
-from tests.raftdjango.applier.replica import PINS, sql
+from raftdjango.node.applier.errors import is_deterministic
+from tests.raftdjango.node.applier.replica import PINS, sql
 
 T = Table("t", ("id", "v"), (0,))
 SCHEMA = "CREATE TABLE t (id integer PRIMARY KEY AUTOINCREMENT, v)"

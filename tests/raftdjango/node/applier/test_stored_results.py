@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     BindIncarnation,
@@ -40,8 +40,8 @@ from raftdjango.entries import (
     decode_apply_result,
     row_digest,
 )
-from raftdjango.sql.values import INTEGER_MAX
-from tests.raftdjango.applier.replica import Replica, sql
+from raftdjango.formats.sql.values import INTEGER_MAX
+from tests.raftdjango.node.applier.replica import Replica, sql
 
 if TYPE_CHECKING:
     from collections.abc import Callable

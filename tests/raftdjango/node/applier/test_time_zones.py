@@ -7,8 +7,8 @@ from zoneinfo import ZoneInfoNotFoundError
 
 import pytest
 
-from raftdjango.applier import EnvironmentFault
-from raftdjango.entries import ApplyResultKind, Insert, Table
+from raftdjango.formats.entries import ApplyResultKind, Insert, Table
+from raftdjango.node.applier import EnvironmentFault
 
 EVENT = Table("event", ("id", "at"), (0,))
 SCHEMA = (

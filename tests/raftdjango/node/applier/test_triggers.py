@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdjango.applier import EnvironmentFault
-from raftdjango.applier.digests import project_tables, tables_digest
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, INSERT_MARKER_SQL
-from raftdjango.entries import ApplyResultKind, BlindDelete, BlindUpdate, Insert, Table
-from tests.raftdjango.applier.replica import Replica
+from raftdjango.formats.entries import ApplyResultKind, BlindDelete, BlindUpdate, Insert, Table
+from raftdjango.node.applier import EnvironmentFault
+from raftdjango.node.applier.digests import project_tables, tables_digest
+from tests.raftdjango.node.applier.replica import Replica
 
 ITEM = Table("item", ("id", "body"), (0,))
 AUDIT = Table("audit", ("id", "body"), (0,))

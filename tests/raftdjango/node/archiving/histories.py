@@ -7,9 +7,9 @@ from contextlib import suppress
 from itertools import count
 from types import SimpleNamespace
 
-from raftdjango.archive import Archive, ArchiveError
-from raftdjango.archive.missing_writes import Records
-from raftdjango.entries import (
+from raftdjango.formats.archive import Archive, ArchiveError
+from raftdjango.formats.archive.missing_writes import Records
+from raftdjango.formats.entries import (
     ApplyResult,
     ApplyResultKind,
     Barrier,
@@ -20,13 +20,13 @@ from raftdjango.entries import (
     encode_apply_result,
     encode_command,
 )
-from raftdjango.entries.feed import FeedEntry
-from raftdjango.fileio.locations import Location
+from raftdjango.formats.entries.feed import FeedEntry
+from raftdjango.formats.wire.peer_pb2 import History
 from raftdjango.node.archiving.feed import Feed
 from raftdjango.node.archiving.missing_writes import MissingWrites
 from raftdjango.node.archiving.segments import SegmentWriter
 from raftdjango.node.guards import history
-from raftdjango.wire.peer_pb2 import History
+from raftdjango.utils.files.locations import Location
 
 CLUSTER_ID = bytes(range(16))
 APPLIED = encode_apply_result(ApplyResult(ApplyResultKind.APPLIED))

@@ -3,7 +3,7 @@
 import threading
 from types import SimpleNamespace
 
-from raftdjango.archive import ArchiveError
+from raftdjango.formats.archive import ArchiveError
 from raftdjango.node.archiving import archiver
 
 

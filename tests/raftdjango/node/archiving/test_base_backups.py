@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.fileio import durable
 from raftdjango.node.archiving.base_backups import STAGED_RESTORES_MAX, BaseBackupStaging
+from raftdjango.utils.files import durable
 
 
 @pytest.fixture

@@ -5,14 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.archive import markers
-from raftdjango.archive.errors import FileLeftBehind
-from raftdjango.archive.markers import Ownership
 from raftdjango.conf import CLAIM_FILE_VARIABLE
-from raftdjango.data_dir.claim_files import ClaimFiles
-from raftdjango.data_dir.cluster_id import recovered_id
-from raftdjango.fileio.locations import DirectoryLocation
+from raftdjango.formats.archive import markers
+from raftdjango.formats.archive.errors import FileLeftBehind
+from raftdjango.formats.archive.markers import Ownership
+from raftdjango.formats.data_dir.claim_files import ClaimFiles
+from raftdjango.formats.data_dir.cluster_id import recovered_id
 from raftdjango.node.archiving.claim import Claim
+from raftdjango.utils.files.locations import DirectoryLocation
 from tests.raftdjango.node.archiving.histories import Bucket
 from tests.raftdjango.node.archiving.virtual_archiver import Machine
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.archive.time_index import UNCONFIRMED_JUMP_WAIT_MS
+from raftdjango.formats.archive.time_index import UNCONFIRMED_JUMP_WAIT_MS
 from raftdjango.node.archiving.clock import SteadyClock
 
 HOURS = 3 * 3_600_000

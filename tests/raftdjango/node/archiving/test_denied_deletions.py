@@ -9,10 +9,10 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.archive import files
-from raftdjango.archive.markers import Marker
 from raftdjango.conf import CLAIM_FILE_VARIABLE
-from raftdjango.entries import Barrier
+from raftdjango.formats.archive import files
+from raftdjango.formats.archive.markers import Marker
+from raftdjango.formats.entries import Barrier
 from raftdjango.node.archiving import maintenance
 from tests.raftdjango.node.archiving.histories import CLUSTER_ID, Bucket, Site
 from tests.raftdjango.node.archiving.virtual_archiver import Machine

@@ -11,8 +11,9 @@ import pytest
 
 from raftcore.storage.memory import MemoryLog
 from raftcore.types import Entry, EntryKind
-from raftdjango.applier import Applier, ApplyGate, open_database
-from raftdjango.entries import Barrier, Command, KeyLease, encode_command
+from raftdjango.formats.entries import Barrier, Command, KeyLease, encode_command
+from raftdjango.formats.system_tables.schema import stored_outcome
+from raftdjango.node.applier import Applier, ApplyGate, open_database
 from raftdjango.node.archiving import feed as feed_module
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.archiving.entry_metadata import EntryMetadataStore
@@ -20,7 +21,6 @@ from raftdjango.node.archiving.feed import Feed, remove_entry_metadata
 from raftdjango.node.archiving.times import CommitTimes
 from raftdjango.node.database.applier_runner import AppliedBatch, log_entries
 from raftdjango.node.problems import ProblemKind, Problems
-from raftdjango.system_tables.schema import stored_outcome
 
 REJECTED = {6: "it never ends"}
 COMMANDS = [

@@ -9,8 +9,8 @@ import pytest
 
 from raftcore.storage.memory import MemoryLog
 from raftcore.types import Entry, EntryKind
-from raftdjango.archive import Archive
-from raftdjango.entries import (
+from raftdjango.formats.archive import Archive
+from raftdjango.formats.entries import (
     FORMAT_VERSION,
     Barrier,
     ChangeWhere,
@@ -26,12 +26,12 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.fileio.locations import DirectoryLocation
 from raftdjango.node.archiving.applied import feed_entry
 from raftdjango.node.archiving.archiver import Archiver
 from raftdjango.node.archiving.heartbeats import is_heartbeat
 from raftdjango.node.link.peers import Peers
 from raftdjango.node.problems import Problems
+from raftdjango.utils.files.locations import DirectoryLocation
 
 DIGEST = bytes(16)
 LOCKS = Table("raft_lock_place", ("id", "renewed_ms", "holder"), (0,))

@@ -8,12 +8,12 @@ from dataclasses import replace
 
 import pytest
 
-from raftdjango.archive import missing_writes as records
-from raftdjango.data_dir.cluster_id import recovered_id
-from raftdjango.entries import Pins, Restore, Statement, WriteSet
-from raftdjango.messages import advice
+from raftdjango.formats.archive import missing_writes as records
+from raftdjango.formats.data_dir.cluster_id import recovered_id
+from raftdjango.formats.entries import Pins, Restore, Statement, WriteSet
 from raftdjango.node.archiving import missing_writes
 from raftdjango.node.archiving.other_timelines import OtherTimelines
+from raftdjango.utils import advice
 from tests.raftdjango.node.archiving.histories import CLUSTER_ID, ROUTINE, SALE, Site
 from tests.raftdjango.node.archiving.virtual_archiver import Machine
 from tests.support.advice import write_for

@@ -6,10 +6,10 @@ import shutil
 
 import pytest
 
-from raftdjango.archive import Archive
-from raftdjango.entries.feed import FeedEntry
-from raftdjango.fileio.locations import DirectoryLocation, StorageLocation
+from raftdjango.formats.archive import Archive
+from raftdjango.formats.entries.feed import FeedEntry
 from raftdjango.node.archiving.segments import SegmentWriter
+from raftdjango.utils.files.locations import DirectoryLocation, StorageLocation
 from tests.support.archive.storages import SlowListing
 
 

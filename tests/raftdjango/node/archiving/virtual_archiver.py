@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from unittest import mock
 
-from raftdjango.archive import Archive
-from raftdjango.entries.commands import FORMAT_VERSION
+from raftdjango.formats.archive import Archive
+from raftdjango.formats.entries.commands import FORMAT_VERSION
 from raftdjango.node.archiving import archiver as archiver_module
 from raftdjango.node.problems import Problems
 from tests.raftdjango.node.archiving.histories import CLUSTER_ID

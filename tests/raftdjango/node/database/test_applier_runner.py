@@ -11,7 +11,8 @@ from unittest import mock
 import pytest
 
 from raftcore.types import Entry, EntryKind
-from raftdjango.applier import Applied, EnvironmentFault, Locked
+from raftdjango.formats.system_tables.schema import AppliedState
+from raftdjango.node.applier import Applied, EnvironmentFault, Locked
 from raftdjango.node.database import applier_runner
 from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.limits import (
@@ -21,7 +22,6 @@ from raftdjango.node.limits import (
     APPLY_INLINE_CONSECUTIVE_MAX,
     APPLY_INLINE_ENTRIES_MAX,
 )
-from raftdjango.system_tables.schema import AppliedState
 from tests.support.node.loops import Clock, Loop
 from tests.support.node.nodes import NODE_TIMEOUT_S
 from tests.support.waiting import wait_until

@@ -13,10 +13,12 @@ from unittest import mock
 import pytest
 
 from raftcore.types import Role
-from raftdjango.applier import open_database
-from raftdjango.applier.digests import database_digests
-from raftdjango.data_dir.divergence_marker import DAY_MS, RESYNCS_MAX, mark_replaced
-from raftdjango.entries import RESTORE_FORMAT_VERSION
+from raftdjango.formats.data_dir.divergence_marker import DAY_MS, RESYNCS_MAX, mark_replaced
+from raftdjango.formats.entries import RESTORE_FORMAT_VERSION
+from raftdjango.formats.system_tables.members import MemberRow
+from raftdjango.formats.wire.peer_pb2 import CallEnvelope
+from raftdjango.node.applier import open_database
+from raftdjango.node.applier.digests import database_digests
 from raftdjango.node.database import comparing, integrity_check
 from raftdjango.node.database.comparing import (
     PEER_TIMEOUT_S,
@@ -32,8 +34,6 @@ from raftdjango.node.link.calls import Declined, GetChunk, GetDigests
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.members.majority import HOUR_MS, MemberComparer
 from raftdjango.node.problems import Blocks, ProblemKind
-from raftdjango.system_tables.members import MemberRow
-from raftdjango.wire.peer_pb2 import CallEnvelope
 from tests.support.node.loops import finish
 from tests.support.node.states import answer_calls, member_state
 from tests.support.simulated_nodes.clockwork import sleep

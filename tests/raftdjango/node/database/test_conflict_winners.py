@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdjango.entries import ApplyResultKind, Update, WriteSet, row_digest
+from raftdjango.formats.entries import ApplyResultKind, Update, WriteSet, row_digest
 from tests.support.node.nodes import NODE_TIMEOUT_S, NOTES, command, insert
 
 

@@ -12,8 +12,8 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.entries import Compare
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.formats.entries import Compare
 from raftdjango.node.database import corruption
 from raftdjango.node.members import healing
 from raftdjango.ops.backups.backup import back_up

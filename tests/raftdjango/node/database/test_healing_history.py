@@ -11,9 +11,9 @@ import pytest
 
 from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Entry, EntryKind, HardState
-from raftdjango.applier import open_database
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.identity import open_identity
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.identity import open_identity
+from raftdjango.node.applier import open_database
 from raftdjango.node.database import healing_history as history
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.quarantine import quarantine_database

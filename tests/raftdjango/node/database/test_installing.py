@@ -14,12 +14,12 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.applier import open_database
+from raftdjango.formats.wire.peer_pb2 import CallEnvelope
+from raftdjango.node.applier import open_database
 from raftdjango.node.database.installing import Download, install, received_snapshot_path
 from raftdjango.node.database.uploads import describe_restore_shortage
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 from raftdjango.node.link.client import CallFailed
-from raftdjango.wire.peer_pb2 import CallEnvelope
 
 
 def make(path: Path, text: str) -> None:

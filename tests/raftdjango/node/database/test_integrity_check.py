@@ -18,15 +18,15 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.applier import open_database, open_snapshot
-from raftdjango.applier.digests import Digests, database_digests
+from raftdjango.formats.sql import estimates
+from raftdjango.node.applier import open_database, open_snapshot
+from raftdjango.node.applier.digests import Digests, database_digests
 from raftdjango.node.database import integrity_check
 from raftdjango.node.database.integrity_check import (
     CorruptionFound,
     IntegrityCheck,
     check_and_digest,
 )
-from raftdjango.sql import estimates
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended

@@ -12,10 +12,10 @@ import pytest
 
 from raftcore.storage import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.errors import StartupError
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.errors import StartupError
+from raftdjango.formats.system_tables.schema import create_tables
 from raftdjango.node.database.invalid_wal import repair_invalid_wal
-from raftdjango.system_tables.schema import create_tables
 from tests.support.harness import disk_faults
 from tests.support.sweeps import sweep_seeds
 

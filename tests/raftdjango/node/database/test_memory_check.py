@@ -2,11 +2,11 @@
 
 import pytest
 
-from raftdjango.entries import ApplyResultKind
 from raftdjango.exceptions import TransactionTooLarge
-from raftdjango.machine import transaction_memory
-from raftdjango.machine.transaction_memory import MIB, RESERVE_BYTES
+from raftdjango.formats.entries import ApplyResultKind
 from raftdjango.node.status.machine import MachineInfo
+from raftdjango.utils import transaction_memory
+from raftdjango.utils.transaction_memory import MIB, RESERVE_BYTES
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, make_table
 from tests.support.simulated_nodes.cluster import Cluster
 

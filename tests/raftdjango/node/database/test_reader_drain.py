@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from raftdjango.data_dir import layout
+from raftdjango.formats.data_dir import layout
 from raftdjango.node.database import reader_drain, wal_truncation
 from raftdjango.node.problems import ProblemKind
 from tests.raftdjango.node.database.wal_files import open_reader, wal_bytes

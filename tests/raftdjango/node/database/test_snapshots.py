@@ -6,10 +6,10 @@ from collections import defaultdict
 
 import pytest
 
-from raftdjango.fileio import durable, transfer
 from raftdjango.node.database import snapshots
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.replica.uplink import Uplink
+from raftdjango.utils.files import durable, transfer
 from tests.support.harness import disk_faults
 from tests.support.node.members import ask, await_log, wipe
 from tests.support.node.nodes import GROUP

@@ -16,10 +16,10 @@ import pytest
 from django.db import OperationalError
 
 from raftcore.storage.wal import WriteAheadLog
-from raftdjango.applier import database, open_database
-from raftdjango.data_dir.corruption_report import is_corruption_reported, report_corruption
-from raftdjango.entries import Compare
 from raftdjango.exceptions import ReplicationError
+from raftdjango.formats.data_dir.corruption_report import is_corruption_reported, report_corruption
+from raftdjango.formats.entries import Compare
+from raftdjango.node.applier import database, open_database
 from raftdjango.node.database import integrity_check, stale_indexes
 from raftdjango.node.members.majority import MemberComparer
 from raftdjango.node.problems import ProblemKind

@@ -11,9 +11,9 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.applier.database import open_snapshot
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.corruption_report import report_corruption
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.node.applier.database import open_snapshot
 from raftdjango.node.database import corruption
 from raftdjango.node.problems import ProblemKind
 from tests.raftdjango.ops.repair.recovery import recover

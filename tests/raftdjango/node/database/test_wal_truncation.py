@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from raftdjango.applier import Applier
-from raftdjango.entries import Restore
+from raftdjango.formats.entries import Restore
+from raftdjango.node.applier import Applier
 from raftdjango.node.database import reader_drain, wal_truncation
 from raftdjango.node.link.calls import Upload
 from tests.raftdjango.node.database.wal_files import open_reader, wal_bytes

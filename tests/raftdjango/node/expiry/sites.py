@@ -6,7 +6,7 @@ import sqlite3
 from pathlib import Path
 from types import SimpleNamespace
 
-from raftdjango.entries import ApplyResultKind, BlindDelete, BlindInsert, Table, WriteSet
+from raftdjango.formats.entries import ApplyResultKind, BlindDelete, BlindInsert, Table, WriteSet
 from raftdjango.node.archiving import base_backups
 from raftdjango.node.database import wal_truncation
 from raftdjango.node.expiry import log, unused_uploads

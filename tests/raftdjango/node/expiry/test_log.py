@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.archive import Archive
-from raftdjango.data_dir import layout
-from raftdjango.entries import Stage
-from raftdjango.fileio.locations import DirectoryLocation
+from raftdjango.formats.archive import Archive
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.entries import Stage
 from raftdjango.node.archiving.segments import SegmentWriter
 from raftdjango.node.expiry import log
 from raftdjango.node.problems import ProblemKind
+from raftdjango.utils.files.locations import DirectoryLocation
 from tests.raftdjango.node.expiry.sites import (
     CHECK_S,
     SECRET,
@@ -73,7 +73,7 @@ def test_restarts_do_not_postpone_the_expiry_on_a_single_node():
 
 
 def test_copies_in_the_appliers_own_tables_are_pruned(monkeypatch):
-    monkeypatch.setattr("raftdjango.applier.staging.RETENTION_MS", 1000)
+    monkeypatch.setattr("raftdjango.node.applier.staging.RETENTION_MS", 1000)
     with formed(1) as cluster:
         change(cluster, "n1", Stage(1, ((SECRET,),)))
         pass_days(cluster, 3, 3)

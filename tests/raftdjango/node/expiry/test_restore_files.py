@@ -5,7 +5,7 @@ from __future__ import annotations
 import fcntl
 from datetime import UTC, datetime
 
-from raftdjango.data_dir import layout
+from raftdjango.formats.data_dir import layout
 from tests.raftdjango.node.expiry.sites import DAY_S, pass_days, wall_time
 from tests.support.node.members import formed
 from tests.support.node.nodes import GROUP

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdjango.entries import ApplyResultKind
+from raftdjango.formats.entries import ApplyResultKind
 from raftdjango.node.expiry import unused_uploads
 from tests.raftdjango.node.expiry.sites import (
     DAY_S,

@@ -11,11 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore.types import Entry, EntryKind
-from raftdjango.entries import ChangeMember, MemberRole, TransferLeadership
+from raftdjango.formats.entries import ChangeMember, MemberRole, TransferLeadership
+from raftdjango.formats.wire.peer_pb2 import History, MemberReport
 from raftdjango.node.guards.history import extend, first_difference
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.client import CallFailed
-from raftdjango.wire.peer_pb2 import History, MemberReport
 from tests.raftdjango.node.guards.lost_writes import (
     LOST,
     await_advice,

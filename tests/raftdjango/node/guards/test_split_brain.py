@@ -7,7 +7,9 @@ from itertools import combinations, product
 
 import pytest
 
-from raftdjango.data_dir.cluster_id import recovered_id
+from raftdjango.formats.data_dir.cluster_id import recovered_id
+from raftdjango.formats.system_tables.schema import AppliedState
+from raftdjango.formats.wire.peer_pb2 import ClusterInfo
 from raftdjango.node.guards.precedence import describe_conflict, precedence_reason
 from raftdjango.node.guards.split_brain import (
     CONFLICT_EXPIRY_S,
@@ -17,8 +19,6 @@ from raftdjango.node.guards.split_brain import (
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.replica.clusters import Lineage
-from raftdjango.system_tables.schema import AppliedState
-from raftdjango.wire.peer_pb2 import ClusterInfo
 from tests.support.node.loops import finish
 from tests.support.node.states import answer_calls, member_state
 from tests.support.simulated_nodes.clockwork import sleep

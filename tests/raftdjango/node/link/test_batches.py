@@ -11,6 +11,7 @@ from raftcore.codec import encode_membership
 from raftcore.errors import Malformed
 from raftcore.messages import AppendEntries, Heartbeat
 from raftcore.types import Entry, EntryKind, Membership
+from raftdjango.formats.wire.peer_pb2 import Batch, ForwardResponse, Fragment, MemberInfo
 from raftdjango.node.link import batches
 from raftdjango.node.link.batches import (
     HEAD_BYTES,
@@ -21,7 +22,6 @@ from raftdjango.node.link.batches import (
 )
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.stream import FRAME_BYTES_MAX
-from raftdjango.wire.peer_pb2 import Batch, ForwardResponse, Fragment, MemberInfo
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

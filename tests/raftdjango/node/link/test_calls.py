@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from raftdjango.formats.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join, StuckEntry
 from raftdjango.node.link.batches import encode_batch
 from raftdjango.node.link.calls import (
     CALLS,
@@ -26,7 +27,6 @@ from raftdjango.node.link.calls import (
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import NO_ANSWER, read_result
 from raftdjango.node.link.signing import PeerIdentity
-from raftdjango.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join, StuckEntry
 from tests.support.peers.callers import HEARTBEAT
 
 

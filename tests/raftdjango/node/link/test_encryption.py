@@ -15,9 +15,10 @@ import requests
 import uvloop
 from cryptography import x509
 
-from raftdjango.client.peer_trust import client_context
+from raftdjango.backends.node_client.peer_trust import client_context
 from raftdjango.conf import Settings
-from raftdjango.data_dir import plain_peers
+from raftdjango.formats.data_dir import plain_peers
+from raftdjango.formats.wire.authority import authority_certificates, node_key_pair
 from raftdjango.node.link import signing
 from raftdjango.node.link.client import CallFailed, Peer, PostClient
 from raftdjango.node.link.http import server
@@ -26,7 +27,6 @@ from raftdjango.node.link.http.tls import derived_server_context
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.signing import PeerIdentity, Signer
 from raftdjango.node.link.transport import messages_path
-from raftdjango.wire.authority import authority_certificates, node_key_pair
 from tests.support.harness.relay import REMOTE_HOST, Relay
 from tests.support.peers.nodes import GROUP, SECRET, make_node, nowhere
 from tests.support.waiting import TIMEOUT_S, await_until

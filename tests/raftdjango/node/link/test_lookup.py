@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from raftdjango.formats.system_tables.members import MemberRow
 from raftdjango.node.link import client as calls
 from raftdjango.node.link import lookup
-from raftdjango.system_tables.members import MemberRow
 from tests.support.harness import free_ports
 from tests.support.peers.callers import HEARTBEAT
 from tests.support.peers.nodes import Node, make_node, running

@@ -3,9 +3,9 @@
 import pytest
 
 from raftdjango import __version__
+from raftdjango.formats.wire import releases
 from raftdjango.node.link import signing
 from raftdjango.node.link.signing import InvalidSignature, PeerIdentity, Signer
-from raftdjango.wire import releases
 
 
 def request_from(sender):

@@ -9,12 +9,12 @@ from unittest import mock
 import pytest
 
 from raftdjango.conf import Settings
+from raftdjango.formats.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join
 from raftdjango.node.link import remote
 from raftdjango.node.link.calls import CompareClusters, Declined, GetStatus, JoinCluster, Resync
 from raftdjango.node.link.client import UNREACHABLE, CallFailed, PostClient, Reply
 from raftdjango.node.link.remote import FIRST_ATTEMPTS, RETRY_DELAY_S, RETRY_TIMEOUT_S, Caller
 from raftdjango.node.link.signing import InvalidSignature, PeerIdentity, Signer
-from raftdjango.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join
 from tests.support.peers.callers import with_node
 from tests.support.peers.nodes import GROUP, nowhere
 from tests.support.waiting import TIMEOUT_S

@@ -17,9 +17,9 @@ from raftcore.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
-from raftdjango.entries import MemberRole, member_id
+from raftdjango.formats.entries import MemberRole, member_id
+from raftdjango.formats.system_tables.members import MemberRow
 from raftdjango.node.link.roster import PeerRejected, Roster, digest_of_nodes, sorted_nodes
-from raftdjango.system_tables.members import MemberRow
 from tests.raftdjango.node.link.incarnations import bind
 
 if TYPE_CHECKING:

@@ -15,6 +15,7 @@ import uvloop
 
 from raftcore.messages import AppendEntries, Heartbeat, HeartbeatResponse
 from raftcore.types import Entry, EntryKind
+from raftdjango.formats.wire.peer_pb2 import Batch, Fragment, NodeIdentity
 from raftdjango.node.link import lanes as links
 from raftdjango.node.link import stream
 from raftdjango.node.link.batches import encode_batch, encode_fragments
@@ -24,7 +25,6 @@ from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.signing import frame_keys
 from raftdjango.node.link.sockets import wrap_in_streams
 from raftdjango.node.link.stream import HEADER
-from raftdjango.wire.peer_pb2 import Batch, Fragment, NodeIdentity
 from tests.raftdjango.node.link.http.certificates import issue
 from tests.support.peers.callers import HEARTBEAT, PATH, PROTOBUF, Caller
 from tests.support.peers.nodes import Node, make_node, nowhere, running

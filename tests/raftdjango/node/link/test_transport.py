@@ -17,12 +17,12 @@ from raftcore.messages import (
     RequestVoteResponse,
 )
 from raftcore.types import Entry, EntryKind
+from raftdjango.formats.wire.peer_pb2 import MemberInfo
 from raftdjango.node.link import client as calls
 from raftdjango.node.link import lanes as links
 from raftdjango.node.link.client import Peer
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.link.transport import Transport
-from raftdjango.wire.peer_pb2 import MemberInfo
 from tests.raftdjango.node.link.incarnations import bind
 from tests.support.harness import free_ports
 from tests.support.peers.nodes import make_node, nowhere, running, send_until

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from raftdjango.entries import FORMAT_VERSION, MEMBERS_FORMAT_VERSION, MemberRole
+from raftdjango.formats.entries import FORMAT_VERSION, MEMBERS_FORMAT_VERSION, MemberRole
+from raftdjango.formats.system_tables.members import MemberRow
 from raftdjango.node.members.admission import (
     RULES,
     AdmissionCase,
@@ -17,7 +18,6 @@ from raftdjango.node.members.admission import (
     decide,
     role_for,
 )
-from raftdjango.system_tables.members import MemberRow
 
 APPLICANT = Applicant(
     name="n3",

@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 
 from raftcore.types import Entry, EntryKind
-from raftdjango.entries import FORMAT_VERSION, Command, FormCluster, encode_command
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.entries import FORMAT_VERSION, Command, FormCluster, encode_command
 from raftdjango.node.members.bootstrap import Bootstrap
 from tests.raftdjango.node.members.node_lists import run_alone, set_nodes
 from tests.support.node.members import (

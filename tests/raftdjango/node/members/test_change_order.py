@@ -10,7 +10,7 @@ import pytest
 from raftcore import Membership
 from raftcore.changes import JointMode, Promote, apply_changes
 from raftcore.quorum import majority
-from raftdjango.entries import MemberRole
+from raftdjango.formats.entries import MemberRole
 from raftdjango.node.members.change_order import LeaderView
 
 KINDS = list(product((MemberRole.VOTER, MemberRole.OBSERVER, MemberRole.LEAVING), (True, False)))

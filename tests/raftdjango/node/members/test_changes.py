@@ -10,8 +10,8 @@ from dataclasses import replace
 import django
 import pytest
 
-from raftdjango.entries import FORMAT_VERSION, ChangeMember, MemberRole
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.entries import FORMAT_VERSION, ChangeMember, MemberRole
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.client import CallFailed

@@ -11,13 +11,13 @@ from unittest import mock
 import pytest
 
 from raftcore.codec import decode_snapshot_meta
+from raftdjango.formats.wire.peer_pb2 import CallEnvelope
 from raftdjango.node.database import snapshots
 from raftdjango.node.database.wal_truncation import WalTruncator
 from raftdjango.node.errors import StartupError
 from raftdjango.node.limits import SNAPSHOT_IDLE_TIMEOUT_S
 from raftdjango.node.link.calls import GetChunk, GetSnapshot
 from raftdjango.node.link.remote import Caller, Remote
-from raftdjango.wire.peer_pb2 import CallEnvelope
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import (
     ENOUGH,

@@ -6,13 +6,13 @@ from unittest import mock
 
 from raftcore import Role, Status
 from raftcore.status import MemberStatus
-from raftdjango.entries import FORMAT_VERSION
+from raftdjango.formats.entries import FORMAT_VERSION
+from raftdjango.formats.wire.peer_pb2 import MemberInfo
 from raftdjango.node.members.info_exchange import (
     FORMAT_VERSION_TTL_S,
     INFO_INTERVAL_S,
     InfoExchange,
 )
-from raftdjango.wire.peer_pb2 import MemberInfo
 from tests.support.node.states import member_state
 from tests.support.simulated_nodes.clockwork import sleep
 

@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 import pytest
 from greenlet import GreenletExit
 
-from raftdjango.entries import Restore
+from raftdjango.formats.entries import Restore
 from raftdjango.node.link.calls import Resync, Upload
 from tests.raftdjango.node.members.resyncing import await_copy, hold_copy, resync
 from tests.support.harness import applied_index, disk_faults

@@ -9,8 +9,8 @@ import pytest
 from raftcore import Membership, SnapshotMeta
 from raftcore.messages import Heartbeat, Removed
 from raftcore.storage import WriteAheadLog
-from raftdjango.data_dir.lock import last_exit_reason
-from raftdjango.entries import ChangeMember, MemberRole
+from raftdjango.formats.data_dir.lock import last_exit_reason
+from raftdjango.formats.entries import ChangeMember, MemberRole
 from raftdjango.node.problems import ProblemKind
 from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.node.members import (

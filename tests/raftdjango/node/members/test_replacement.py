@@ -11,7 +11,7 @@ import itertools
 import pytest
 
 from raftcore.changes import AddLearner, Promote
-from raftdjango.entries import Barrier, ChangeMember, MemberRole
+from raftdjango.formats.entries import Barrier, ChangeMember, MemberRole
 from raftdjango.node.database.installing import Download
 from raftdjango.node.members.changes import MembershipChanges
 from raftdjango.node.raft.loop import monotonic_ms

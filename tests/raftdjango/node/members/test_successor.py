@@ -10,8 +10,8 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.errors import LogLost
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.errors import LogLost
 from raftdjango.node.errors import StartupError
 from raftdjango.node.raft import opening as startup
 from tests.raftdjango.node.database.corruption import (
@@ -179,7 +179,7 @@ def test_two_corrupt_logs_require_manual_recovery(cluster, notes):
 
 def test_each_of_several_databases_heals_while_the_other_runs(monkeypatch):
     """n2 and n3 each need the other for a majority."""
-    monkeypatch.setattr("raftdjango.client.socket.group_of", lambda alias: alias)
+    monkeypatch.setattr("raftdjango.backends.node_client.socket.group_of", lambda alias: alias)
     with Cluster(3, groups=(GROUP, "ledger")) as cluster:
         cluster.form()
         for group in cluster.groups:

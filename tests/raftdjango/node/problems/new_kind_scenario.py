@@ -42,8 +42,8 @@ class LoaderWithNewRow(SourceFileLoader):
 def test_the_new_kind_is_shown_everywhere():
     # No raftdjango module may be imported before the loader is installed.
     from raftdjango.admin.context import page_context
-    from raftdjango.api.metrics import exposition
     from raftdjango.node.problems import ProblemKind
+    from raftdjango.ops.api.metrics import exposition
     from tests.raftdjango.admin.cluster_page import text_of
     from tests.raftdjango.management.commands.calling import raftctl
     from tests.raftdjango.ops.health.fake_site import site_is

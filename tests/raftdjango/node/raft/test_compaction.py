@@ -13,7 +13,7 @@ import pytest
 
 from raftcore.status import MemberStatus
 from raftcore.storage.wal import WriteAheadLog
-from raftdjango.entries import ApplyResultKind, MemberRole
+from raftdjango.formats.entries import ApplyResultKind, MemberRole
 from raftdjango.node.database import installing
 from raftdjango.node.limits import ABSENCE_TIMEOUT_MS
 from raftdjango.node.link.peers import Peers

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftcore.messages import AppendEntriesResponse
-from raftdjango.client import proposal_ids
-from raftdjango.entries import ApplyResultKind, Command, encode_command
+from raftdjango.backends.node_client import proposal_ids
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.entries import ApplyResultKind, Command, encode_command
 from tests.support.node.nodes import NODE_TIMEOUT_S, insert, lock, make_table, write
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until

@@ -11,9 +11,9 @@ from unittest import mock
 import pytest
 
 from raftcore import RaftCore
-from raftdjango.applier import EnvironmentFault
-from raftdjango.entries import ApplyResultKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.formats.entries import ApplyResultKind
+from raftdjango.node.applier import EnvironmentFault
 from raftdjango.node.database import local
 from raftdjango.node.errors import StartupError
 from raftdjango.node.problems import ProblemKind

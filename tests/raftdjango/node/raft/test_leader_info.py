@@ -9,7 +9,7 @@ import pytest
 
 from raftcore import Role, Status
 from raftcore.status import MemberStatus
-from raftdjango.entries import FORMAT_VERSION
+from raftdjango.formats.entries import FORMAT_VERSION
 from raftdjango.node.link.peers import Peers
 from raftdjango.node.members.info_exchange import InfoExchange
 from raftdjango.node.raft.leader_info import build_member_info, current_leader_info

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.entries import TransferLeadership
+from raftdjango.formats.entries import TransferLeadership
 from tests.support.node.members import change, formed
 from tests.support.node.nodes import GROUP
 from tests.support.waiting import wait_until

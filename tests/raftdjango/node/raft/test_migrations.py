@@ -11,10 +11,10 @@ from types import SimpleNamespace
 import pytest
 
 from raftcore.types import Entry, EntryKind
-from raftdjango.applier.state_machine import StateMachine
-from raftdjango.client import LockedOut, proposal_ids
-from raftdjango.client.migration_wait import wait_for_members
-from raftdjango.entries import (
+from raftdjango.backends.node_client import LockedOut, proposal_ids
+from raftdjango.backends.node_client.migration_wait import wait_for_members
+from raftdjango.exceptions import ClusterUnavailable, ReplicationError
+from raftdjango.formats.entries import (
     ApplyResultKind,
     Barrier,
     Command,
@@ -23,9 +23,9 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.exceptions import ClusterUnavailable, ReplicationError
+from raftdjango.formats.wire.peer_pb2 import MemberReport
+from raftdjango.node.applier.state_machine import StateMachine
 from raftdjango.node.raft.migrations import Migrations
-from raftdjango.wire.peer_pb2 import MemberReport
 from tests.support.node.members import formed
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, lock, write
 from tests.support.node.replicas import not_applying

@@ -9,6 +9,7 @@ import pytest
 from raftcore.effects import ReadReady, ReadRefused
 from raftcore.messages import ReadIndex, ReadIndexResponse
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.wire.peer_pb2 import Batch
 from raftdjango.node.limits import WAITING_READS_MAX
 from raftdjango.node.link.batches import (
     BatchAssembler,
@@ -19,7 +20,6 @@ from raftdjango.node.link.batches import (
 from raftdjango.node.link.lanes import CONTROL_ITEM_TYPES
 from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
 from raftdjango.node.raft.reads import IndexReads
-from raftdjango.wire.peer_pb2 import Batch
 from tests.support.node.nodes import NODE_TIMEOUT_S, write
 from tests.support.waiting import wait_until
 

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.applier import Applied
-from raftdjango.entries import ApplyResult, ApplyResultKind, Barrier, decode_command
+from raftdjango.formats.entries import ApplyResult, ApplyResultKind, Barrier, decode_command
+from raftdjango.node.applier import Applied
 from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
 from raftdjango.node.raft.reads import BarrierReads
 

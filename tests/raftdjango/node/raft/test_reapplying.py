@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftdjango.applier import EnvironmentFault
-from raftdjango.data_dir import layout
+from raftdjango.formats.data_dir import layout
+from raftdjango.node.applier import EnvironmentFault
 from raftdjango.node.database import syncing
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import await_reason, form_with_notes

@@ -10,8 +10,8 @@ import pytest
 
 from raftcore.storage.memory import MemoryLog
 from raftcore.types import Entry, EntryKind
-from raftdjango.entries import Barrier, Command, Reject, encode_command
-from raftdjango.entries.feed import FeedEntry
+from raftdjango.formats.entries import Barrier, Command, Reject, encode_command
+from raftdjango.formats.entries.feed import FeedEntry
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 from raftdjango.node.replica.applied import RECENT_ENTRIES_BYTES_MAX, LogEntries, RecentEntries

@@ -11,10 +11,10 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.data_dir.database_marker import record_database
-from raftdjango.entries import FORMAT_VERSION
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.data_dir.corruption_report import report_corruption
+from raftdjango.formats.data_dir.database_marker import record_database
+from raftdjango.formats.entries import FORMAT_VERSION
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.signing import PeerIdentity

@@ -14,8 +14,8 @@ from contextlib import closing
 import pytest
 from django.db.backends.sqlite3 import _functions
 
-from raftdjango.client import proposal_ids
-from raftdjango.entries import (
+from raftdjango.backends.node_client import proposal_ids
+from raftdjango.formats.entries import (
     ApplyResultKind,
     BlindUpdate,
     Command,

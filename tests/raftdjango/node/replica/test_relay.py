@@ -11,15 +11,15 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.conf import Settings
+from raftdjango.formats.wire.application_pb2 import ErrorResponse, LockState, Request, Response
+from raftdjango.formats.wire.replica_pb2 import Frame, Relayed
 from raftdjango.node.app_socket.frames import parse_frame
 from raftdjango.node.app_socket.server import Responder
 from raftdjango.node.context import Process
 from raftdjango.node.replica import relay as relay_module
 from raftdjango.node.replica.relay import Relay
 from raftdjango.node.replica.state import ReplicaState
-from raftdjango.wire.application_pb2 import ErrorResponse, LockState, Request, Response
-from raftdjango.wire.replica_pb2 import Frame, Relayed
-from raftdjango.write_lock.node import LAG_MAX
+from raftdjango.node.write_lock.node import LAG_MAX
 from tests.support.waiting import await_until
 
 LOCK = {"proposal_id": b"token", "stall_timeout_ms": 600_000}

@@ -10,8 +10,8 @@ that runs this command, and the case then follows the advice.
 from __future__ import annotations
 
 from raftcore.messages import AppendEntries, Heartbeat, PreVote
+from raftdjango.formats.wire.peer_pb2 import MemberReport
 from raftdjango.node.problems import ProblemKind
-from raftdjango.wire.peer_pb2 import MemberReport
 from tests.raftdjango.node.guards.lost_writes import lose_writes, take_kept_rows
 from tests.support.node.members import await_voters, join, raftctl, wipe
 from tests.support.node.nodes import write

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from raftdjango.api.metrics import METRICS
+from raftdjango.formats.wire.application_pb2 import LockEvent, LockRequest, LockState
 from raftdjango.node.status.activity import last_hour, meter
 from raftdjango.node.status.activity.exchange import REPORT_AGE_S_MAX, ActivityExchange
+from raftdjango.ops.api.metrics import METRICS
 from raftdjango.ops.health.activity import Activity, parse_activity
 from raftdjango.ops.health.status import collect_notes
-from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
 from tests.support.node.states import member_state
 from tests.support.simulated_nodes.clockwork import sleep
 

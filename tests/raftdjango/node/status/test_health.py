@@ -10,10 +10,10 @@ import django
 import pytest
 
 from raftcore.messages import RequestVote
-from raftdjango.applier import EnvironmentFault
+from raftdjango.formats.wire.peer_pb2 import MemberInfo
+from raftdjango.node.applier import EnvironmentFault
 from raftdjango.node.status.audit_trail.files import new_event, read_all_events, submit_event
 from raftdjango.node.status.reports import MemberReports
-from raftdjango.wire.peer_pb2 import MemberInfo
 from tests.support.node.members import formed, wipe
 from tests.support.node.nodes import GROUP, member, write
 from tests.support.simulated_nodes.clockwork import Event

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from raftdjango.data_dir import layout
+from raftdjango.formats.data_dir import layout
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status import site_checks
 from tests.support.node.nodes import GROUP

@@ -7,12 +7,12 @@ import re
 import pytest
 
 from raftdjango.admin.actions import available_offers
-from raftdjango.messages.advice import CONTAINER, OWN_TOOLS, SERVER
+from raftdjango.formats.wire.status import MemberState, health_label
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.status.condition import APPLY_DELAY_THRESHOLD_S, ApplyDelay
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.health.overview import Overview
-from raftdjango.wire.status import MemberState, health_label
+from raftdjango.utils.advice import CONTAINER, OWN_TOOLS, SERVER
 from tests.support.advice import write_for
 from tests.support.fake_status import not_ready, own_report
 

@@ -12,7 +12,7 @@ import pytest
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.status import summary
 from tests.raftdjango.node.status.summary_cases import CASES
-from tests.raftdjango.write_lock.slow_machines import keep_logs_off_the_loop
+from tests.raftdjango.node.write_lock.slow_machines import keep_logs_off_the_loop
 from tests.support.advice import await_health
 from tests.support.node.members import formed, raftctl, transfer
 from tests.support.waiting import wait_while

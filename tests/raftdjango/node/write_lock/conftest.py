@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.raftdjango.write_lock.faults import elect
-from tests.raftdjango.write_lock.workers import Workers
+from tests.raftdjango.node.write_lock.faults import elect
+from tests.raftdjango.node.write_lock.workers import Workers
 from tests.support.node.nodes import make_table
 from tests.support.simulated_nodes.cluster import Cluster
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from copy import deepcopy
 
 from raftcore.messages import AppendEntries, Heartbeat, PreVote, RequestVote
-from raftdjango.wire.peer_pb2 import LockMessage
-from tests.raftdjango.write_lock.workers import MOMENT_S
+from raftdjango.formats.wire.peer_pb2 import LockMessage
+from tests.raftdjango.node.write_lock.workers import MOMENT_S
 
 ELECTION_S_MAX = 30
 

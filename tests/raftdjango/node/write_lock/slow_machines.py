@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+from raftdjango.backends.node_client import proposal_ids
 from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
-from raftdjango.client import proposal_ids
-from raftdjango.entries import BlindDelete, Command, WriteSet, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.formats.entries import BlindDelete, Command, WriteSet, encode_command
 from raftdjango.node.raft import log_writer
 from tests.support.node.nodes import GROUP, NOTES, asking
 

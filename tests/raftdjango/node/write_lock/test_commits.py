@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.entries import Command, KeyLease, encode_command
-from raftdjango.wire.peer_pb2 import LockMessage
-from raftdjango.write_lock.leader import SILENCE_TIMEOUT_S
-from tests.raftdjango.write_lock.faults import deliver, elect, hold_back, is_lock_message, overhear
-from tests.raftdjango.write_lock.workers import MOMENT_S, applied, is_idle, locks
+from raftdjango.formats.entries import Command, KeyLease, encode_command
+from raftdjango.formats.wire.peer_pb2 import LockMessage
+from raftdjango.node.write_lock.leader import SILENCE_TIMEOUT_S
+from tests.raftdjango.node.write_lock.faults import (
+    deliver,
+    elect,
+    hold_back,
+    is_lock_message,
+    overhear,
+)
+from tests.raftdjango.node.write_lock.workers import MOMENT_S, applied, is_idle, locks
 from tests.support.node.nodes import insert, lock
 
 pytestmark = pytest.mark.extended

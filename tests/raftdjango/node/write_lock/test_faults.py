@@ -8,13 +8,13 @@ import sys
 import pytest
 
 from raftcore.messages import AppendEntries, ReadIndex
-from raftdjango.entries import WaitPolicy
+from raftdjango.formats.entries import WaitPolicy
+from raftdjango.formats.wire.lock_limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.formats.wire.peer_pb2 import ForwardResponse, LockMessage
 from raftdjango.node.link.interface import Forward
-from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
-from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage
-from raftdjango.write_lock.leader import REPORTS_TIMEOUT_S, SILENCE_TIMEOUT_S
-from raftdjango.write_lock.node import RESEND_INTERVAL_S
-from tests.raftdjango.write_lock.faults import (
+from raftdjango.node.write_lock.leader import REPORTS_TIMEOUT_S, SILENCE_TIMEOUT_S
+from raftdjango.node.write_lock.node import RESEND_INTERVAL_S
+from tests.raftdjango.node.write_lock.faults import (
     deliver,
     elect,
     hold_back,
@@ -22,7 +22,7 @@ from tests.raftdjango.write_lock.faults import (
     overhear,
     silence,
 )
-from tests.raftdjango.write_lock.workers import SENT_BACK, applied, is_idle, locks
+from tests.raftdjango.node.write_lock.workers import SENT_BACK, applied, is_idle, locks
 from tests.support.node.nodes import asking, command, insert, lock
 from tests.support.sweeps import sweep_seeds
 from tests.support.waiting import wait_until

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.entries import ChangeMember, MemberRole, TransferLeadership
+from raftdjango.formats.entries import ChangeMember, MemberRole, TransferLeadership
+from raftdjango.formats.wire.lock_limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.formats.wire.peer_pb2 import LockMessage
 from raftdjango.hosting.systemd.files import SERVICES
 from raftdjango.node.archiving.archiver import SHUTDOWN_TIMEOUT_S
 from raftdjango.node.limits import DRAIN_TIMEOUT_S, TRANSFER_TIMEOUT_S
 from raftdjango.node.replica.tree.source_selector import BACKOFF_MAX_S, FAILURE_PENALTY_S
-from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
-from raftdjango.wire.peer_pb2 import LockMessage
-from tests.raftdjango.write_lock.faults import deliver, hold_back, is_lock_message
-from tests.raftdjango.write_lock.workers import Workers
+from tests.raftdjango.node.write_lock.faults import deliver, hold_back, is_lock_message
+from tests.raftdjango.node.write_lock.workers import Workers
 from tests.support.node.nodes import lock, make_table
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until

@@ -5,10 +5,16 @@ from __future__ import annotations
 import pytest
 
 from raftcore.messages import AppendEntries, ReadIndex, TimeoutNow
-from raftdjango.entries import ChangeMember, MemberRole
-from raftdjango.wire.peer_pb2 import LockMessage
-from tests.raftdjango.write_lock.faults import deliver, elect, hold_back, is_lock_message, overhear
-from tests.raftdjango.write_lock.workers import MOMENT_S, Workers
+from raftdjango.formats.entries import ChangeMember, MemberRole
+from raftdjango.formats.wire.peer_pb2 import LockMessage
+from tests.raftdjango.node.write_lock.faults import (
+    deliver,
+    elect,
+    hold_back,
+    is_lock_message,
+    overhear,
+)
+from tests.raftdjango.node.write_lock.workers import MOMENT_S, Workers
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, lock, make_table, member, write
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until

@@ -8,17 +8,23 @@ import sys
 import pytest
 
 from raftcore.messages import AppendEntries, TimeoutNow
-from raftdjango.applier import Locked
-from raftdjango.entries import Barrier, KeyLease, TransferLeadership
+from raftdjango.formats.entries import Barrier, KeyLease, TransferLeadership
+from raftdjango.formats.wire.peer_pb2 import ForwardResponse, LockMessage
+from raftdjango.node.applier import Locked
 from raftdjango.node.limits import DRAIN_TIMEOUT_S, TRANSFER_TIMEOUT_S
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.raft.proposals import forwarded as forwards
-from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage
-from raftdjango.write_lock import leader, node
-from raftdjango.write_lock.leader import HOLD_BACK_TIMEOUT_S, SILENCE_TIMEOUT_S
-from raftdjango.write_lock.node import APPLIER_BLOCKED_S_MAX, RESEND_INTERVAL_S
-from tests.raftdjango.write_lock.faults import deliver, elect, hold_back, is_lock_message, overhear
-from tests.raftdjango.write_lock.workers import SENT_BACK, applied, is_idle, locks
+from raftdjango.node.write_lock import leader, node
+from raftdjango.node.write_lock.leader import HOLD_BACK_TIMEOUT_S, SILENCE_TIMEOUT_S
+from raftdjango.node.write_lock.node import APPLIER_BLOCKED_S_MAX, RESEND_INTERVAL_S
+from tests.raftdjango.node.write_lock.faults import (
+    deliver,
+    elect,
+    hold_back,
+    is_lock_message,
+    overhear,
+)
+from tests.raftdjango.node.write_lock.workers import SENT_BACK, applied, is_idle, locks
 from tests.support.node.nodes import asking, insert
 from tests.support.waiting import wait_until
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.entries import TransferLeadership
-from raftdjango.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S, ROW_LOCK_TIMEOUT_S
-from raftdjango.wire.peer_pb2 import LockMessage
-from raftdjango.write_lock import leader
-from tests.raftdjango.write_lock.faults import is_lock_message
-from tests.raftdjango.write_lock.workers import Workers, locks
+from raftdjango.formats.entries import TransferLeadership
+from raftdjango.formats.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S, ROW_LOCK_TIMEOUT_S
+from raftdjango.formats.wire.peer_pb2 import LockMessage
+from raftdjango.node.write_lock import leader
+from tests.raftdjango.node.write_lock.faults import is_lock_message
+from tests.raftdjango.node.write_lock.workers import Workers, locks
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended

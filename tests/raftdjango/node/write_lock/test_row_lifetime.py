@@ -14,7 +14,8 @@ from django.db import OperationalError
 
 from raftdjango.backends.sqlite3 import row_lease
 from raftdjango.backends.sqlite3.transaction_state import Phase
-from raftdjango.entries import (
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.entries import (
     ApplyResultKind,
     BlindDelete,
     Command,
@@ -24,13 +25,12 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.entries.locked_rows import encode_locked_rows
-from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.sql.explain import ANY_TABLE
-from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
-from raftdjango.wire.peer_pb2 import LockMessage
-from tests.raftdjango.write_lock.faults import elect, is_lock_message
-from tests.raftdjango.write_lock.workers import is_idle, locks
+from raftdjango.formats.entries.locked_rows import encode_locked_rows
+from raftdjango.formats.sql.explain import ANY_TABLE
+from raftdjango.formats.wire.lock_limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.formats.wire.peer_pb2 import LockMessage
+from tests.raftdjango.node.write_lock.faults import elect, is_lock_message
+from tests.raftdjango.node.write_lock.workers import is_idle, locks
 from tests.support.node.nodes import NOTES, asking, command, insert, lock, make_table
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.streams import End

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     Barrier,
     BlindUpdate,
     Command,
@@ -21,8 +21,8 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.entries.locked_rows import PackedRowId, pack_row_id
-from raftdjango.write_lock.rows import RowLocks, RowsResult
+from raftdjango.formats.entries.locked_rows import PackedRowId, pack_row_id
+from raftdjango.node.write_lock.rows import RowLocks, RowsResult
 
 NOTES = Table("note", ("id", "text"), (0,))
 A, B, C, D = (pack_row_id(LockedRow("note", (key,))) for key in range(4))

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
-from raftdjango.wire.peer_pb2 import LockMessage
-from raftdjango.write_lock import leader, node
-from raftdjango.write_lock.node import RESEND_INTERVAL_S
-from tests.raftdjango.write_lock.faults import deliver, hold_back, is_lock_message, overhear
-from tests.raftdjango.write_lock.workers import SENT_BACK, applied, is_idle, locks
+from raftdjango.formats.wire.lock_limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.formats.wire.peer_pb2 import LockMessage
+from raftdjango.node.write_lock import leader, node
+from raftdjango.node.write_lock.node import RESEND_INTERVAL_S
+from tests.raftdjango.node.write_lock.faults import deliver, hold_back, is_lock_message, overhear
+from tests.raftdjango.node.write_lock.workers import SENT_BACK, applied, is_idle, locks
 
 pytestmark = pytest.mark.extended
 

@@ -11,9 +11,9 @@ import pytest
 
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.node.problems import ProblemKind
-from raftdjango.write_lock.fairness import RECOVERY_PERIOD_S, SLOW_DELAY_THRESHOLD_S
-from tests.raftdjango.write_lock.faults import elect
-from tests.raftdjango.write_lock.slow_machines import (
+from raftdjango.node.write_lock.fairness import RECOVERY_PERIOD_S, SLOW_DELAY_THRESHOLD_S
+from tests.raftdjango.node.write_lock.faults import elect
+from tests.raftdjango.node.write_lock.slow_machines import (
     COMMIT_TIMEOUT_S,
     Traffic,
     keep_logs_off_the_loop,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.wire.peer_pb2 import LockMessage
-from raftdjango.write_lock.leader import LockManager
+from raftdjango.formats.wire.peer_pb2 import LockMessage
+from raftdjango.node.write_lock.leader import LockManager
 from tests.support.node.nodes import asking, write
 from tests.support.waiting import wait_until
 

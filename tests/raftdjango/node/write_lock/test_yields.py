@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from raftdjango.formats.wire.lock_limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.formats.wire.peer_pb2 import LockMessage
 from raftdjango.node.link.interface import Forward
-from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
-from raftdjango.wire.peer_pb2 import LockMessage
-from raftdjango.write_lock.leader import LockManager
-from tests.raftdjango.write_lock.faults import overhear
+from raftdjango.node.write_lock.leader import LockManager
+from tests.raftdjango.node.write_lock.faults import overhear
 
 pytestmark = pytest.mark.extended
 

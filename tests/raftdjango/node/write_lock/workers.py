@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from raftdjango.client import LockedOut
-from raftdjango.entries import (
+from raftdjango.backends.node_client import LockedOut
+from raftdjango.formats.entries import (
     ApplyResultKind,
     BlindDelete,
     Command,
@@ -13,7 +13,7 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.wire.application_pb2 import LockState
+from raftdjango.formats.wire.application_pb2 import LockState
 from tests.support.node.nodes import NOTES, asking
 from tests.support.simulated_nodes.clockwork import Event
 

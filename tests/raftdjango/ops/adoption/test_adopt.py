@@ -20,9 +20,9 @@ import pytest
 from django.db import connections
 
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
+from raftdjango.formats.system_tables.cache import SCHEMA as CACHE_SCHEMA
 from raftdjango.ops.adoption.adopt import copy_file, prepare_file
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.system_tables.cache import SCHEMA as CACHE_SCHEMA
 from tests.raftdjango.ops.databases import (
     cluster_database,
     rows,

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.adoption import in_place
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files.progress import no_progress
 from tests.raftdjango.ops.databases import cluster_database, stock_database
 
 

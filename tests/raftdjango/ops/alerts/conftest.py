@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.machine import wall_clock
 from raftdjango.node.status import site_checks
 from raftdjango.ops.alerts import monitor, recorder
 from raftdjango.ops.health import late_runs
+from raftdjango.utils import wall_clock
 from tests.raftdjango.ops.alerts.fake_service import Site, run_immediately
 
 

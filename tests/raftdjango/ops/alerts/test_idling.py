@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.conf import get_settings
-from raftdjango.fileio.socket_paths import socket_address
 from raftdjango.ops.alerts import idling
 from raftdjango.ops.parallel import start_threads
+from raftdjango.utils.files.socket_paths import socket_address
 from tests.support.waiting import TIMEOUT_S
 
 HOUR_S = 3600

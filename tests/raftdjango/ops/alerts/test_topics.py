@@ -6,12 +6,12 @@ from unittest.mock import ANY
 
 import pytest
 
-from raftdjango.machine import wall_clock
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.status.audit_trail import files
 from raftdjango.ops.alerts import monitor, recorder
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health import checks, container, proxies
+from raftdjango.utils import wall_clock
 
 pytestmark = pytest.mark.extended
 

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import requests
 
+from raftdjango.formats.wire.peer_pb2 import Batch, Fragment
 from raftdjango.node.link.batches import encode_batch
 from raftdjango.node.link.http.wire import BODY_BYTES_MAX
-from raftdjango.wire.peer_pb2 import Batch, Fragment
 from tests.support.peers.callers import (
     HEARTBEAT,
     PATH,

@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 import requests
 
-from raftdjango.api.authentication import StaffAuthentication
-from raftdjango.client.consistency_scopes import active_scope
+from raftdjango.backends.node_client.consistency_scopes import active_scope
+from raftdjango.formats.wire.peer_pb2 import Batch, CallEnvelope
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.batches import encode_batch
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.http.server import HttpServer, bind
 from raftdjango.node.link.signing import PeerIdentity
 from raftdjango.node.link.transport import messages_path
-from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
+from raftdjango.ops.api.authentication import StaffAuthentication
 from tests.support.peers.callers import (
     HEARTBEAT,
     PATH,

@@ -12,15 +12,15 @@ from django.conf import settings
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
-from raftdjango.checks import check_backups
-from raftdjango.checks.storages import BACKEND
-from raftdjango.fileio.locations import Location
+from raftdjango.integration.checks import check_backups
+from raftdjango.integration.checks.storages import BACKEND
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.autobackup import daily
 from raftdjango.ops.backups.manifest import MANIFEST
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health import container
 from raftdjango.ops.health.status import Unreachable
+from raftdjango.utils.files.locations import Location
 from tests.raftdjango.ops.backups.sites import (
     ALIASES,
     DAY,

@@ -22,8 +22,8 @@ from django.core.files.storage import storages
 from django.core.management import call_command
 from django.test import override_settings
 
-from raftdjango.checks.storages import BACKEND
 from raftdjango.cli.commands import backups
+from raftdjango.integration.checks.storages import BACKEND
 from raftdjango.ops import site_databases
 from raftdjango.ops.autobackup import daily, scheduler
 from raftdjango.ops.backups import manifest, older_layouts

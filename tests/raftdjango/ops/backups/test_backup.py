@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.capture.project_triggers import (
     CONDITION,
     FULL_CONDITION,
     restore_original_trigger,
 )
+from raftdjango.formats.sql.create_trigger import CreateTrigger
+from raftdjango.node.applier import open_database
 from raftdjango.ops.backups import backup, plain_sqlite
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.sql.create_trigger import CreateTrigger
 from tests.raftdjango.ops.databases import cluster_database, rows, stock_database
 
 SQL = "CREATE TRIGGER noted AFTER UPDATE ON shop_item{} BEGIN INSERT INTO shop_code VALUES (new.name, 1); END"

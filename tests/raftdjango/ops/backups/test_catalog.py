@@ -11,10 +11,10 @@ from django.core.management import CommandError
 from django.test import override_settings
 
 from raftdjango.cli.command import Origin
-from raftdjango.messages.advice import LOCAL_OPTION, LOCAL_VARIABLE, SITE_OPTION_VARIABLE
 from raftdjango.ops.backups.catalog import check_directory, describe_file
 from raftdjango.ops.backups.manifest import MANIFEST
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.advice import LOCAL_OPTION, LOCAL_VARIABLE, SITE_OPTION_VARIABLE
 from tests.raftdjango.ops.backups.sites import (
     ALIASES,
     DAY,

@@ -7,12 +7,12 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.checks.storages import BACKEND
-from raftdjango.fileio.progress import no_progress
+from raftdjango.integration.checks.storages import BACKEND
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.backups import database_mark
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files.progress import no_progress
 from tests.raftdjango.ops.databases import cluster_database, rows
 from tests.raftdjango.ops.timelines.archived_sites import ALIASES
 

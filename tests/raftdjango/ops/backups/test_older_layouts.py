@@ -10,11 +10,11 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.adoption.adopt import copy_file
 from raftdjango.ops.backups.catalog import check_directory
 from raftdjango.ops.backups.older_layouts import MARKER, read_record
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.files.progress import no_progress
 from tests.raftdjango.ops.backups.sites import (
     ALIASES,
     DAY,

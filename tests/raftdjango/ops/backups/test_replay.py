@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     FORMAT_VERSION,
     RESTORE_FORMAT_VERSION,
     BlindDelete,
@@ -23,7 +23,7 @@ from raftdjango.entries import (
 from raftdjango.ops.backups import replay
 from raftdjango.ops.backups.replay import back_up_as_of
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.node.applier.replica import sql
 from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, contents_of
 from tests.raftdjango.ops.databases import rows
 

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.data_dir.lock import exited_after_removal
+from raftdjango.formats.data_dir.lock import exited_after_removal
 from raftdjango.ops.health import overview
 from raftdjango.ops.health.status import Unreachable
 from tests.support.node.members import expect, formed, remove

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
-from raftdjango.entries import BlindUpdate, Operation
-from raftdjango.entries.origins import Origin, OriginKind
+from raftdjango.formats.entries import BlindUpdate, Operation
+from raftdjango.formats.entries.origins import Origin, OriginKind
 from raftdjango.ops.history.changes import Change, ChangeId, undo_name
 from raftdjango.ops.history.finding import find_change
 from raftdjango.ops.history.listing import Listing, Query, list_changes

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     BlindDelete,
     BlindInsert,
     ChangeWhere,
@@ -22,7 +22,7 @@ from raftdjango.entries import (
 from raftdjango.ops.history import collecting, writes
 from raftdjango.ops.history.changes import TableCount
 from raftdjango.ops.history.counting import Tally
-from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.node.applier.replica import sql
 from tests.raftdjango.ops.archives import LINE, ORDER
 from tests.raftdjango.ops.history.requests import Request, found, set_total
 

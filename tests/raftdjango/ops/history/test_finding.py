@@ -6,14 +6,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftdjango.entries import Barrier, MigrationLock
-from raftdjango.entries.origins import Origin, OriginKind
+from raftdjango.formats.entries import Barrier, MigrationLock
+from raftdjango.formats.entries.origins import Origin, OriginKind
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.history.changes import ChangeId, ChangeKind, CommitRange
 from raftdjango.ops.history.finding import find_change, find_commits
 from raftdjango.ops.history.listing import Query, list_changes
 from raftdjango.ops.timelines import local_cluster
-from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.node.applier.replica import sql
 from tests.raftdjango.ops.archives import SCHEMA, corrupt
 from tests.raftdjango.ops.history.requests import Request, found, listed, set_total, undo
 

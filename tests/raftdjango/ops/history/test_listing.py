@@ -11,15 +11,15 @@ from django.contrib.auth.models import User
 from django.core.files.storage import FileSystemStorage
 from django.core.management import CommandError
 
-from raftdjango.archive import Archive
-from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, Insert, Table
-from raftdjango.entries.origins import OriginKind
-from raftdjango.fileio.locations import StorageLocation
+from raftdjango.formats.archive import Archive
+from raftdjango.formats.entries import BlindDelete, BlindInsert, BlindUpdate, Insert, Table
+from raftdjango.formats.entries.origins import OriginKind
 from raftdjango.ops.history.commits import read_entries
 from raftdjango.ops.history.listing import Order
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.storage import tables as files
-from tests.raftdjango.applier.replica import sql
+from raftdjango.utils.files.locations import StorageLocation
+from tests.raftdjango.node.applier.replica import sql
 from tests.raftdjango.ops.archives import LINE, ORDER, corrupt
 from tests.raftdjango.ops.commands import history, history_text, raftctl
 from tests.raftdjango.ops.history.requests import Request, ids, listed, set_total, undo

@@ -16,12 +16,12 @@ from django.apps import apps
 from django.db import connection
 from django.test import modify_settings
 
-from raftdjango.fileio.progress import no_progress
+from raftdjango.formats.sql.schema import database_path
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.missing_rows.plan import RowPlan
 from raftdjango.ops.missing_rows.preparation import plan_missing_rows
 from raftdjango.ops.missing_rows.writing import RowWriter, WriteResult
-from raftdjango.sql.schema import database_path
+from raftdjango.utils.files.progress import no_progress
 
 APPS = ["tests.raftdjango.ops.store"]
 uses_store = pytest.mark.django_db(

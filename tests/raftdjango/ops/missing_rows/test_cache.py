@@ -4,8 +4,8 @@ import pytest
 from django.db import connection
 
 from raftdjango.cache import ReplicatedCache
+from raftdjango.formats.system_tables.cache import CACHE_TABLES
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.system_tables.cache import CACHE_TABLES
 from tests.raftdjango.ops.missing_rows.store_database import Backup, m, sql, uses_store
 
 __all__ = ["m"]

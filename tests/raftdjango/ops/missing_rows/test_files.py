@@ -9,12 +9,12 @@ import pytest
 from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage as storage
 
-from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.writing import RowWriter
 from raftdjango.storage import bucket, tables
 from raftdjango.storage.backend import bucket_of
+from raftdjango.utils.files.progress import no_progress
 from tests.raftdjango.ops.missing_rows.store_database import Backup, m, sql, uses_store
 
 __all__ = ["m"]

@@ -10,10 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.writing import RowWriter
+from raftdjango.utils.files.progress import no_progress
 from tests.raftdjango.ops.missing_rows.store_database import Backup, dump, m, sql, uses_store
 
 __all__ = ["m"]

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.entries import BlindInsert, BlindUpdate, WriteSet
+from raftdjango.formats.entries import BlindInsert, BlindUpdate, WriteSet
 from raftdjango.node.errors import StartupError
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import log_gap

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftcore.storage.wal import WriteAheadLog
-from raftdjango.data_dir import layout
+from raftdjango.formats.data_dir import layout
 from raftdjango.node.errors import StartupError
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import recover as recovering

@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 
 from raftdjango.cli.commands.repairs import Recover
+from raftdjango.formats.wire.peer_pb2 import ClusterInfo
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import recover as recovering
-from raftdjango.wire.peer_pb2 import ClusterInfo
 from tests.raftdjango.ops.repair.recovery import recover
 from tests.support.node.nodes import GROUP
 from tests.support.simulated_nodes.cluster import Cluster
@@ -32,7 +32,7 @@ def cluster(monkeypatch):
 
         monkeypatch.setattr(recovering, "probe_cluster", probe_cluster)
         monkeypatch.setattr(recovering, "_is_raftnode_running", lambda name, _: cluster[name].is_up)
-        monkeypatch.setattr("raftdjango.client.socket.group_of", lambda alias: alias)
+        monkeypatch.setattr("raftdjango.backends.node_client.socket.group_of", lambda alias: alias)
         yield cluster.form()
 
 

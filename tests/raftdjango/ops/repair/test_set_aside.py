@@ -16,12 +16,12 @@ from unittest import mock
 import pytest
 
 from raftdjango.cli.commands.repairs import Recover
-from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
-from raftdjango.fileio import durable, unsynced
+from raftdjango.formats.data_dir.identity import open_identity, with_cluster, write_identity
 from raftdjango.node.database import quarantine
 from raftdjango.node.errors import StartupError
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.utils.files import durable, unsynced
 from tests.support.harness import disk_faults
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import form_with_notes

@@ -7,9 +7,9 @@ from unittest import mock
 
 import pytest
 
+from raftdjango.formats.wire.peer_pb2 import CallEnvelope
 from raftdjango.node.database.comparing import encode_digests
 from raftdjango.ops.repair import verify
-from raftdjango.wire.peer_pb2 import CallEnvelope
 
 NEW = encode_digests({"t": "exact"})
 OTHER = encode_digests({"t": "other"})

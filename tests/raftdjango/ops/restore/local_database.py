@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.restore import undo
 from raftdjango.ops.timelines import local_cluster
+from raftdjango.utils.files.progress import no_progress
 
 
 def create_undo_point(restored_bytes: int = 0) -> undo.UndoPoint:

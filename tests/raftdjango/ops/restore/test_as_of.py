@@ -12,9 +12,9 @@ from django.core.management import CommandError
 
 from raftdjango import conf
 from raftdjango.cli.commands import backup as backups
-from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.ops.timelines import restore_points
-from tests.raftdjango.applier.replica import sql
+from raftdjango.utils.advice import SITE_OPTION_VARIABLE
+from tests.raftdjango.node.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at, contents_of, corrupt
 from tests.raftdjango.ops.commands import counts, history, history_text, raftctl
 from tests.raftdjango.ops.restore.local_database import create_undo_point, use_database

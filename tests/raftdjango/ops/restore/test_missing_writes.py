@@ -7,11 +7,11 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.archive import Archive
-from raftdjango.archive.missing_writes import Finding, Records, mark_as_watched
-from raftdjango.fileio.locations import DirectoryLocation
+from raftdjango.formats.archive import Archive
+from raftdjango.formats.archive.missing_writes import Finding, Records, mark_as_watched
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.restore import missing_writes
+from raftdjango.utils.files.locations import DirectoryLocation
 
 CLUSTER_ID = bytes(range(16))
 ABANDONED = f"{CLUSTER_ID.hex()}-1"

@@ -13,13 +13,13 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.entries import decode_command
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.fileio.transfer import IncomingFile
+from raftdjango.formats.entries import decode_command
 from raftdjango.node.link.calls import Upload
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import pending as restore
 from raftdjango.ops.restore.pending import PendingRestore
+from raftdjango.utils.files.transfer import IncomingFile
 
 MEMBERS = [
     {"id": name, "address": "", "voter": name != "watcher", "wanted": "voter"}

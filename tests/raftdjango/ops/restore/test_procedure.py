@@ -14,7 +14,6 @@ import pytest
 from raftdjango.cli.text import restore as restore_text
 from raftdjango.hosting.container import records
 from raftdjango.hosting.container import restoring as container
-from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import caches, pauses, plan, procedure, undo_steps
@@ -22,6 +21,7 @@ from raftdjango.ops.restore.preview import DatabasePreview
 from raftdjango.ops.restore.request import RestoreRequest, Source
 from raftdjango.ops.restore.tasks import RestoredTasks
 from raftdjango.ops.restore.undo import UndoPoint
+from raftdjango.utils.advice import SITE_OPTION_VARIABLE
 
 ALIASES = ["default", "other"]
 PAUSES = ["agent", "lease", "operator"]

@@ -9,9 +9,9 @@ from unittest import mock
 import pytest
 from django.core.management import CommandError
 
-from raftdjango.archive import Timeline
 from raftdjango.cli import operation
 from raftdjango.conf import get_settings
+from raftdjango.formats.archive import Timeline
 from raftdjango.hosting.cutover import restore_points
 from raftdjango.node.status.audit_trail import rehearsals
 from raftdjango.node.status.audit_trail.rehearsals import last_rehearsal

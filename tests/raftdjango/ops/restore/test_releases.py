@@ -6,13 +6,13 @@ from contextlib import closing, nullcontext
 
 import pytest
 
+from raftdjango.backends.node_client import kept_connections, retirement
 from raftdjango.cli.commands.restore import AwaitRestore
-from raftdjango.client import kept_connections, retirement
+from raftdjango.formats.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
 from raftdjango.hosting.deploy.remote import resuming
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.health import release_fit
 from raftdjango.ops.restore import outcome, releases
-from raftdjango.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
 
 ALIASES = ["default", "other"]
 

@@ -11,13 +11,13 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.fileio.progress import no_progress
+from raftdjango.formats.sql.integrity import find_corruption
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import plan, undo
 from raftdjango.ops.restore.preview import preview
 from raftdjango.ops.restore.request import RestoreRequest, Source
-from raftdjango.sql.integrity import find_corruption
+from raftdjango.utils.files.progress import no_progress
 from tests.raftdjango.ops.archives import Shop, contents_of
 from tests.raftdjango.ops.restore.local_database import create_undo_point
 from tests.support.harness.disk_faults import overwrite_page, root_page

@@ -6,16 +6,16 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from raftdjango.archive.missing_writes import mark_as_watched
 from raftdjango.cli.commands import backup as backups
 from raftdjango.cli.text.restore import SourcePrinter
-from raftdjango.entries import Barrier, MigrationLock, Restore, WriteSet
+from raftdjango.formats.archive.missing_writes import mark_as_watched
+from raftdjango.formats.entries import Barrier, MigrationLock, Restore, WriteSet
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.timelines import local_cluster
 from raftdjango.ops.timelines.resolver import Scope
-from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.node.applier.replica import sql
 from tests.raftdjango.ops.archives import at
 from tests.raftdjango.ops.databases import stock_database
 from tests.support.archive.writing import ArchivedDatabase

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from raftdjango.messages.advice import SITE_OPTION_VARIABLE
+from raftdjango.utils.advice import SITE_OPTION_VARIABLE
 from tests.raftdjango.ops.commands import raftctl
 from tests.raftdjango.ops.timelines.archived_sites import restored, site
 

@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.archive.writing import write_segment
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.formats.archive.writing import write_segment
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.timelines import local_cluster
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.archive import ArchiveError, markers, retention
 from raftdjango.cli.text.archive_range import show_other_timelines
 from raftdjango.cli.text.restore import SourcePrinter
-from raftdjango.entries import Barrier
+from raftdjango.formats.archive import ArchiveError, markers, retention
+from raftdjango.formats.entries import Barrier
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.request import Source

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import pytest
 
-from raftdjango.archive import ArchiveError
-from raftdjango.entries import Barrier
+from raftdjango.formats.archive import ArchiveError
+from raftdjango.formats.entries import Barrier
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.timelines import local_cluster, resolver
 from raftdjango.ops.timelines.resolver import Scope, scope_for_one_database

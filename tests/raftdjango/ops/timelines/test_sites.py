@@ -13,12 +13,12 @@ from unittest.mock import Mock
 import pytest
 from django.core.management import CommandError, call_command
 
-from raftdjango.archive import ArchiveError, markers
-from raftdjango.archive.missing_writes import Finding, Records, mark_as_watched
-from raftdjango.checks.storages import BACKEND
 from raftdjango.cli.commands import backup as backups
-from raftdjango.entries import Barrier
+from raftdjango.formats.archive import ArchiveError, markers
+from raftdjango.formats.archive.missing_writes import Finding, Records, mark_as_watched
+from raftdjango.formats.entries import Barrier
 from raftdjango.hosting.container.decision import Facts, decide
+from raftdjango.integration.checks.storages import BACKEND
 from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted

@@ -11,12 +11,12 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango.cli.text.restore import format_preview
-from raftdjango.data_dir.cluster_id import recovered_id
-from raftdjango.entries import Barrier, MigrationLock, WriteSet
+from raftdjango.formats.data_dir.cluster_id import recovered_id
+from raftdjango.formats.entries import Barrier, MigrationLock, WriteSet
 from raftdjango.node.archiving.other_timelines import ACTIVITY_WINDOW_MS, OtherTimelines
 from raftdjango.ops.restore.preview import preview
 from raftdjango.ops.timelines import local_cluster
-from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.node.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at
 from tests.raftdjango.ops.commands import history, history_text, raftctl
 from tests.raftdjango.ops.restore.local_database import use_database

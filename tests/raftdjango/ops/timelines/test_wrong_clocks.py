@@ -10,12 +10,12 @@ from contextlib import closing
 import pytest
 from django.core.management import CommandError
 
-from raftdjango.archive import ArchiveError, retention
-from raftdjango.archive.reader import TimelineSelector
-from raftdjango.entries import Barrier
+from raftdjango.formats.archive import ArchiveError, retention
+from raftdjango.formats.archive.reader import TimelineSelector
+from raftdjango.formats.entries import Barrier
 from raftdjango.ops.text.times import format_time
 from raftdjango.ops.timelines import local_cluster, restore_points
-from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.node.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at, contents_of
 from tests.raftdjango.ops.commands import history_text, raftctl
 

@@ -13,18 +13,18 @@ from typing import Any
 import pytest
 from django.db import connections
 
-from raftdjango.archive import Archive, Timeline, files
-from raftdjango.archive.writing import split_into_segments, write_base, write_segment
-from raftdjango.client.origins import originating
-from raftdjango.entries.feed import FeedEntry
-from raftdjango.entries.origins import OriginKind, read_origin
-from raftdjango.fileio.locations import DirectoryLocation
+from raftdjango.backends.node_client.origins import originating
+from raftdjango.formats.archive import Archive, Timeline, files
+from raftdjango.formats.archive.writing import split_into_segments, write_base, write_segment
+from raftdjango.formats.entries.feed import FeedEntry
+from raftdjango.formats.entries.origins import OriginKind, read_origin
+from raftdjango.formats.sql.schema import database_path
 from raftdjango.ops.history.changes import Change
 from raftdjango.ops.history.collecting import ChangeBuilder, Undos
 from raftdjango.ops.history.commits import is_commit
 from raftdjango.ops.undo.plan import plan_undo
-from raftdjango.sql.schema import database_path
 from raftdjango.testing.cluster import InProcessCluster
+from raftdjango.utils.files.locations import DirectoryLocation
 
 SOMEONE_ELSE = "POST other/"
 """The name of a request that runs in the middle of another."""

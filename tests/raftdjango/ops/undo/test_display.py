@@ -2,8 +2,8 @@
 
 import pytest
 
+from raftdjango.formats.sql.raw_text import RawText
 from raftdjango.ops.undo.display import format_value
-from raftdjango.sql.raw_text import RawText
 
 
 @pytest.mark.parametrize(

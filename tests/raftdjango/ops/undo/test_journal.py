@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from django.db import connection
 
-from raftdjango.entries import Command, Restore, encode_command
+from raftdjango.formats.entries import Command, Restore, encode_command
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.changes import ChangeKind
 from raftdjango.ops.undo.plan import plan_undo

@@ -11,8 +11,8 @@ from django.contrib.sessions.models import Session
 from django.db import IntegrityError, transaction
 from django.db.models import F
 
-from raftdjango.client.origins import originating
-from raftdjango.entries.origins import OriginKind
+from raftdjango.backends.node_client.origins import originating
+from raftdjango.formats.entries.origins import OriginKind
 from raftdjango.ops.undo.plan import plan_undo
 from raftdjango.ops.undo.rows import Counts
 from tests.raftdjango.ops.undo.site import SOMEONE_ELSE, dump, query, uses_desk

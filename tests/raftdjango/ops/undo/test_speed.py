@@ -7,12 +7,12 @@ import time
 
 import pytest
 
-from raftdjango.applier import LogEntry
-from raftdjango.entries import Command, WriteSet, encode_command
-from raftdjango.entries.origins import Origin, OriginKind, encode_trailer
+from raftdjango.formats.entries import Command, WriteSet, encode_command
+from raftdjango.formats.entries.origins import Origin, OriginKind, encode_trailer
+from raftdjango.node.applier import LogEntry
 from raftdjango.ops.undo.plan import plan_undo
 from raftdjango.ops.undo.rows import Counts
-from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.node.applier.replica import sql
 from tests.raftdjango.ops.undo.site import uses_desk
 
 pytestmark = [pytest.mark.slow, uses_desk]

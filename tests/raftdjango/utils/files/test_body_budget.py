@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.fileio import temporary
-from raftdjango.fileio.body_budget import MEMORY_BYTES, BodyBudget, BudgetedBody
+from raftdjango.utils.files import temporary
+from raftdjango.utils.files.body_budget import MEMORY_BYTES, BodyBudget, BudgetedBody
 
 MB = 1_000_000
 

@@ -9,8 +9,8 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.fileio import durable
-from raftdjango.fileio.locations import DirectoryLocation, LocationError
+from raftdjango.utils.files import durable
+from raftdjango.utils.files.locations import DirectoryLocation, LocationError
 
 
 @pytest.fixture

@@ -14,22 +14,22 @@ from tests import ROOT
 pytestmark = pytest.mark.extended
 
 EXCEPTIONS = {
-    "raftdjango/fileio/durable.py": "Implements the helpers.",
-    "raftdjango/fileio/unsynced.py": "Implements the helpers.",
+    "raftdjango/utils/files/durable.py": "Implements the helpers.",
+    "raftdjango/utils/files/unsynced.py": "Implements the helpers.",
     "raftcore/storage/disk.py": "Implements the helpers for raftcore, a separate package.",
     "raftdjango/hosting/deploy/remote/durable.py": "Implements the helpers for the deploy.",
     "raftdjango/testing/creation.py": "Manages only test databases.",
     "raftdjango/testing/directories.py": "Manages only test databases.",
     "raftdjango/testing/scratch.py": "Manages only test databases.",
-    "raftdjango/fileio/modes.py:create_private": "SQLite syncs the directory at the first write.",
-    "raftdjango/fileio/socket_paths.py": "Creates a link in a temporary directory.",
+    "raftdjango/utils/files/modes.py:create_private": "SQLite syncs the directory at the first write.",
+    "raftdjango/utils/files/socket_paths.py": "Creates a link in a temporary directory.",
     "raftdjango/node/database/integrity_check.py:lower_priority": "Writes to /proc.",
     "raftdjango/node/link/http/staff_logins.py:_run": "Writes to /proc.",
     "raftdjango/hosting/container/supervisor.py:__init__": "Writes to /proc.",
     "raftdjango/node/raft/watermarks.py:__init__": "Wraps a descriptor from `unsynced.py`.",
     "raftdjango/admin/site_backup.py": "Writes only to a temporary file.",
-    "raftdjango/patches/uploads.py": "Writes only to a temporary file.",
-    "raftdjango/archive/writing.py:write_base": "Wraps a temporary file.",
+    "raftdjango/integration/patches/uploads.py": "Writes only to a temporary file.",
+    "raftdjango/formats/archive/writing.py:write_base": "Wraps a temporary file.",
     "raftdjango/init/requirements/wheels.py:_pack": "Writes to memory.",
     "raftdjango/hosting/deploy/remote/bundle.py:pack": "Writes to memory.",
     "raftdjango/hosting/deploy/source.py:write_archive": "Writes to a temporary directory.",
@@ -121,7 +121,7 @@ def test_files_are_changed_only_through_the_helpers():
             used_exceptions |= exceptions
             if not exceptions:
                 violations.append(f"{module}:{line} in {function}")
-    advice = "Use fileio/durable.py, or fileio/unsynced.py if a power failure may undo the change:"
+    advice = "Use utils/files/durable.py, or utils/files/unsynced.py if a power failure may undo the change:"
     assert not violations, "\n".join([advice, *violations])
     assert used_exceptions == set(EXCEPTIONS), "Remove the exceptions that are no longer needed."
 

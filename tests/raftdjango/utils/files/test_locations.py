@@ -21,15 +21,15 @@ from django.core.files.base import ContentFile
 from django.core.files.storage import storages
 from django.core.management import CommandError
 
-from raftdjango.archive import open_archive, retention
-from raftdjango.archive.writing import write_segment
-from raftdjango.checks import check_archive
 from raftdjango.cli.commands import backup as backups
-from raftdjango.fileio.locations import open_storage
-from raftdjango.fileio.privacy import open_private_location
-from raftdjango.fileio.progress import no_progress
+from raftdjango.formats.archive import open_archive, retention
+from raftdjango.formats.archive.writing import write_segment
+from raftdjango.integration.checks import check_archive
 from raftdjango.ops.backups.storage import downloaded, find_storage
-from tests.raftdjango.applier.replica import sql
+from raftdjango.utils.files.locations import open_storage
+from raftdjango.utils.files.privacy import open_private_location
+from raftdjango.utils.files.progress import no_progress
+from tests.raftdjango.node.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, contents_of
 from tests.raftdjango.ops.commands import raftctl
 from tests.support.archive.buckets import Azure, Google

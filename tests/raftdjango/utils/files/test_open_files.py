@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.fileio.open_files import raise_open_files_limit
+from raftdjango.utils.files.open_files import raise_open_files_limit
 
 UNLIMITED = resource.RLIM_INFINITY
 SCRIPT = """

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.fileio.permissions import first_inaccessible
+from raftdjango.utils.files.permissions import first_inaccessible
 
 
 def test_an_accessible_file_needs_one_check(tmp_path: Path) -> None:

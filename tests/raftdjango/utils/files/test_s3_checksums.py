@@ -11,7 +11,7 @@ from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
 from django.core.files.storage import storages
 
-from raftdjango.fileio.locations import LocationError, StorageLocation, open_storage
+from raftdjango.utils.files.locations import LocationError, StorageLocation, open_storage
 from tests.support.archive.s3 import ENVIRONMENT
 
 pytestmark = pytest.mark.extended

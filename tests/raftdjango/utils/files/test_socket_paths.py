@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.client.node_down import unserved_database_problem
-from raftdjango.client.stream import Stream
-from raftdjango.client.wakeups import WakeupConnection
-from raftdjango.fileio import socket_paths
-from raftdjango.fileio.socket_paths import socket_address
+from raftdjango.backends.node_client.node_down import unserved_database_problem
+from raftdjango.backends.node_client.stream import Stream
+from raftdjango.backends.node_client.wakeups import WakeupConnection
+from raftdjango.utils.files import socket_paths
+from raftdjango.utils.files.socket_paths import socket_address
 
 MACOS_BYTES_MAX = 103
 

@@ -3,8 +3,8 @@
 import sqlite3
 from contextlib import closing
 
-from raftdjango.applier import open_database, open_for_editing
-from raftdjango.fileio.sqlite_wal import size_with_wal
+from raftdjango.node.applier import open_database, open_for_editing
+from raftdjango.utils.files.sqlite_wal import size_with_wal
 
 
 def test_the_size_includes_pages_that_are_only_in_the_log(tmp_path):

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from django.core.files.uploadedfile import TemporaryUploadedFile
 
-from raftdjango.fileio import scratch, temporary
 from raftdjango.ops.backups.paths import scratch_directory
+from raftdjango.utils.files import scratch, temporary
 
 
 @pytest.fixture

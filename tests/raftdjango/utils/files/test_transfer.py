@@ -9,8 +9,8 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.fileio import durable, transfer
-from raftdjango.fileio.transfer import CorruptedInTransit, IncomingFile, digest_of
+from raftdjango.utils.files import durable, transfer
+from raftdjango.utils.files.transfer import CorruptedInTransit, IncomingFile, digest_of
 
 DATA = b"0123456789"
 DIGEST = hashlib.sha256(DATA).digest()

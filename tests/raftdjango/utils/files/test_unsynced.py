@@ -5,10 +5,10 @@ import os
 import pytest
 from django.core.files.storage import FileSystemStorage
 
-from raftdjango.data_dir import layout
-from raftdjango.data_dir.lock import last_exit_reason
-from raftdjango.fileio.locations import LocalStorageLocation
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.lock import last_exit_reason
 from raftdjango.ops.backups.backup import writing_backup
+from raftdjango.utils.files.locations import LocalStorageLocation
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,10 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from raftdjango.cli.catalog import COMMANDS
-from raftdjango.manual.pages import page_files
-from raftdjango.manual.text import format_markdown
-from raftdjango.manual.topics import Manual, UnknownTopic
 from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.utils.manual.pages import page_files
+from raftdjango.utils.manual.text import format_markdown
+from raftdjango.utils.manual.topics import Manual, UnknownTopic
 
 MARKDOWN = """<a name="code"></a>
 

@@ -13,9 +13,9 @@ from django.core.management import call_command
 from django.db import connection, migrations, transaction
 from django.db.models import F
 
-from raftdjango.client.socket import SocketClient
-from raftdjango.entries import WriteSet, decode_command
-from raftdjango.management import migration_lease
+from raftdjango.backends.node_client.socket import SocketClient
+from raftdjango.formats.entries import WriteSet, decode_command
+from raftdjango.integration import migration_lease
 from tests.support.waiting import wait_until
 from tests.system.cluster.evolving.models import Book
 from tests.system.cluster.scripts import *  # noqa: F403

@@ -12,9 +12,10 @@ from django.core.management import call_command
 from django.db import connection, transaction
 
 from raftdjango import consistency, locks
+from raftdjango.backends.node_client import work
 from raftdjango.backends.sqlite3 import write_lock
-from raftdjango.client import work
-from raftdjango.management import migration_lease, migration_progress
+from raftdjango.integration import migration_lease
+from raftdjango.management import migration_progress
 from raftdjango.transaction import transaction_mode
 from tests.support.project.models import Item
 

@@ -12,9 +12,9 @@ from django.http import HttpResponse
 from django.test import AsyncClient, Client
 from django.urls import path
 
+from raftdjango.backends.node_client import retirement
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.backends.sqlite3.replication import Replication
-from raftdjango.client import retirement
-from raftdjango.client.socket import SocketClient
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.hosting.cutover import migrating, records
 from raftdjango.models import JobRun

@@ -17,10 +17,10 @@ from django.db import IntegrityError, connections, transaction
 from django.test import TestCase, TransactionTestCase
 from django.test.testcases import _AssertNumQueriesContext
 
+from raftdjango.backends.node_client import Outcome
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.backends.sqlite3.replication import ConnectionComponents, component_overrides
-from raftdjango.client import Outcome
-from raftdjango.client.socket import SocketClient
-from raftdjango.entries import (
+from raftdjango.formats.entries import (
     ApplyResultKind,
     BlindDelete,
     BlindInsert,

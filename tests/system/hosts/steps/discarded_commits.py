@@ -27,7 +27,7 @@ DISCARD_COMMITS = """
 import os, pathlib, sys
 from raftcore.storage import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
-from raftdjango.data_dir import layout
+from raftdjango.formats.data_dir import layout
 
 data, older_copy, index, *voters = sys.argv[1:]
 group = pathlib.Path(data, "raft/default")

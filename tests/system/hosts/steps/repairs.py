@@ -21,9 +21,9 @@ from tests.system.hosts.waiting import wait_until
 SET_ASIDE = printed("troubleshooting#Set aside a machine's data", "set-aside --node")
 PROPOSE_ENDLESS_ENTRY = """
 from contextlib import suppress
-from raftdjango.client import proposal_ids
-from raftdjango.client.socket import SocketClient
-from raftdjango.entries import Command, Pins, Statement, WriteSet, encode_command
+from raftdjango.backends.node_client import proposal_ids
+from raftdjango.backends.node_client.socket import SocketClient
+from raftdjango.formats.entries import Command, Pins, Statement, WriteSet, encode_command
 from raftdjango.exceptions import CommitUncertain
 
 sql = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT max(x) FROM n"

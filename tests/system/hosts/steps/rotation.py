@@ -5,7 +5,7 @@ from __future__ import annotations
 import ssl
 from contextlib import closing
 
-from raftdjango.wire.authority import node_key_pair
+from raftdjango.formats.wire.authority import node_key_pair
 from tests.system.hosts.clients import Clients
 from tests.system.hosts.deployment import environment
 from tests.system.hosts.procedures import ManualSite, printed

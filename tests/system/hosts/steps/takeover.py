@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftdjango import __version__
-from raftdjango.wire.releases import OLDEST_SUPPORTED, upgrade_path
+from raftdjango.formats.wire.releases import OLDEST_SUPPORTED, upgrade_path
 from tests.system.hosts import network
 from tests.system.hosts.deployment import PROXY, current_release, nothing_restarts
 from tests.system.hosts.earlier_sites import LEGACY_RELEASE, LegacySite

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftdjango.applier.conflicts import ONE_BY_ONE
+from raftdjango.node.applier.conflicts import ONE_BY_ONE
 from tests.system.power_cuts.heavy.spills import MIGRATE, Spill
 
 CHECK_FAILED = "CHECK constraint failed"

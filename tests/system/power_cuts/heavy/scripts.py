@@ -25,7 +25,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import F
 
-from raftdjango.management import migration_lease
+from raftdjango.integration import migration_lease
 from raftdjango.transaction import transaction_mode
 from tests.support.project.models import Item
 from tests.system.power_cuts.heavy.models import Order, Price, Product, Supplier

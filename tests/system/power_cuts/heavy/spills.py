@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
 
-from raftdjango.entries import ApplyResult, WriteSet
-from raftdjango.sql.schema import database_path
+from raftdjango.formats.entries import ApplyResult, WriteSet
+from raftdjango.formats.sql.schema import database_path
 
 SMALL_CACHE_KIB = 128
 MIGRATE = "migrate"
@@ -57,7 +57,7 @@ def recording_spill(database: Path, operations: str) -> Iterator[None]:
 
 def observe_applier(*, shrinks_cache: bool) -> None:
     """Record the spills of this raftnode's appliers."""
-    from raftdjango.applier.operations import OperationExecutor
+    from raftdjango.node.applier.operations import OperationExecutor
 
     class ObservedExecutor(OperationExecutor):
         def __init__(self, connection: sqlite3.Connection, *arguments: Any) -> None:
@@ -71,4 +71,4 @@ def observe_applier(*, shrinks_cache: bool) -> None:
             with recording_spill(self._database, " ".join(names)):
                 return super().execute(write_set)
 
-    mock.patch("raftdjango.applier.state_machine.OperationExecutor", ObservedExecutor).start()
+    mock.patch("raftdjango.node.applier.state_machine.OperationExecutor", ObservedExecutor).start()

@@ -37,9 +37,9 @@ from django.test.utils import isolate_apps
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.applier import ApplyGate
 from raftdjango.backends.sqlite3 import planner
 from raftdjango.exceptions import TransactionConflict
+from raftdjango.node.applier import ApplyGate
 from raftdjango.node.raft.stuck.rejection import OPERATOR_REJECTION_REASON
 from raftdjango.testing.cluster import InProcessCluster
 from tests.support.backend.blind_models import Everything, NamedKey, Place, Visit

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from raftdjango.backends.sqlite3.blind.by_key import PlainInsert, build_inserts
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
-from raftdjango.sql.values import bound_row
+from raftdjango.formats.sql.values import bound_row
 from tests.support.backend.blind_models import (
     Colour,
     Drawn,

@@ -9,7 +9,7 @@ from django.db import DatabaseError, connection, transaction
 from django.test import TransactionTestCase
 
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import ParsedStatement, StatementKind
+from raftdjango.formats.sql.classify import ParsedStatement, StatementKind
 from tests.support.backend.block_support import lock_to_write
 from tests.support.backend.helpers import elsewhere, entries, raw
 from tests.support.backend.models import Account

@@ -12,12 +12,12 @@ from django.core.management import call_command
 from django.db import connection
 from django.db.backends.sqlite3.base import DatabaseWrapper
 
-from raftdjango.applier import open_for_editing
 from raftdjango.backends.sqlite3 import writes
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
-from raftdjango.checks import stock_engine
+from raftdjango.formats.sql.pinning import IS_PLAIN_CONNECTION_SQL, Pinning
+from raftdjango.integration.checks import stock_engine
+from raftdjango.node.applier import open_for_editing
 from raftdjango.ops.backups.plain_sqlite import make_ordinary
-from raftdjango.sql.pinning import IS_PLAIN_CONNECTION_SQL, Pinning
 from tests.support.backend.helpers import elsewhere, raw
 from tests.support.flushing import dropping_new_objects
 

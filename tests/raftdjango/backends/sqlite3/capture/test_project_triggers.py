@@ -12,8 +12,8 @@ from django.db import DatabaseError, IntegrityError, connection, models, transac
 from django.test import TestCase
 from django.test.utils import isolate_apps
 
-from raftdjango.entries import Insert
 from raftdjango.exceptions import NotReplicable
+from raftdjango.formats.entries import Insert
 from tests.raftdjango.backends.sqlite3.capture.project_triggers import (
     ProjectTriggers,
     rows_elsewhere,

@@ -13,7 +13,7 @@ from django.test import TransactionTestCase
 
 from raftdjango.backends.sqlite3.capture.journal import changes_between
 from raftdjango.backends.sqlite3.capture.triggers import KEPT_TABLES_MAX, WIDTH_MIN
-from raftdjango.entries import Delete, Insert, Update, Value
+from raftdjango.formats.entries import Delete, Insert, Update, Value
 from tests.support.backend.helpers import elsewhere, entries, kinds, only, raw
 from tests.support.backend.models import Account, Booking, Reading, Tag
 from tests.support.flushing import drop_tables

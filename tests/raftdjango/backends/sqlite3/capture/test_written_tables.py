@@ -7,7 +7,7 @@ import pytest
 from django.db import connection, transaction
 from django.db.models import F
 
-from raftdjango.client.callers import current_caller
+from raftdjango.backends.node_client.callers import current_caller
 from tests.support.backend.block_support import balance, create, has_lock
 from tests.support.backend.helpers import raw
 from tests.support.backend.models import Account

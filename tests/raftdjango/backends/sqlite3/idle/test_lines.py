@@ -40,13 +40,19 @@ def line_for(modules: str) -> str | None:
         ("shop.views django.db.models.base shop.signals django.core.mail smtplib", "shop/signals"),
         ("shop.views django.db.models.base storages.s3 ssl", "shop/views"),
         ("shop.views django.db.models.query django.db.backends.utils", "shop/views"),
-        ("shop.views raftdjango.patches.logins django.contrib.auth.hashers", "shop/views"),
+        (
+            "shop.views raftdjango.integration.patches.logins django.contrib.auth.hashers",
+            "shop/views",
+        ),
         ("shop.views asgiref.sync threading", "shop/views"),
         # The remaining views and tasks are in site-packages.
         ("rest_framework.views tickets.pay django.contrib.auth.hashers", "tickets/pay"),
         ("rest_framework.views django.contrib.auth.hashers", "rest_framework/views"),
         ("django.contrib.auth.forms django.core.mail smtplib", "django/contrib/auth/forms"),
-        ("raftdjango.patches.requests django.views blog.views requests.api", "blog/views"),
+        (
+            "raftdjango.integration.patches.requests django.views blog.views requests.api",
+            "blog/views",
+        ),
         ("shop.views celery.app.trace celery.app.autoretry blog.tasks requests.api", "blog/tasks"),
     ],
 )
@@ -58,7 +64,7 @@ def test_the_most_useful_line_is_chosen(modules, path, settings):
 @pytest.mark.parametrize(
     "modules",
     [
-        "shop.views django.db.backends.utils raftdjango.client.socket gevent.hub",
+        "shop.views django.db.backends.utils raftdjango.backends.node_client.socket gevent.hub",
         "shop.views raftdjango.transaction.waiting",
         "shop.views raftdjango.storage requests.api socket",
         "raftdjango.celery.outbox requests.api socket",

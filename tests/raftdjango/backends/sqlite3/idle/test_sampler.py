@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
+from raftdjango.backends.node_client.socket import SocketClient
 from raftdjango.backends.sqlite3.idle import sampler
-from raftdjango.client.socket import SocketClient
 from raftdjango.testing.cluster import InProcessClient
 
 STEP_S = 0.06

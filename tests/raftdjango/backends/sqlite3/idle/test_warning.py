@@ -15,11 +15,11 @@ from django.http import HttpResponse
 from django.test import AsyncClient, Client
 from django.urls import path
 
+from raftdjango.backends.node_client import callers
 from raftdjango.backends.sqlite3.idle import sampler, warning
-from raftdjango.client import callers
-from raftdjango.fileio.forks import PerProcess
 from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import yield_lock
+from raftdjango.utils.forks import PerProcess
 from tests.support.backend.block_support import create, names
 from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Tag

@@ -5,10 +5,10 @@ import subprocess
 import sys
 from contextlib import closing
 
-from raftdjango.client.retirement import CREATE_RETIRED_TABLE
+from raftdjango.backends.node_client.retirement import CREATE_RETIRED_TABLE
+from raftdjango.formats.system_tables.site_tables import RETIRED_TABLE
 from raftdjango.hosting.deploy.config import Config
 from raftdjango.hosting.deploy.remote import databases, probes, releases
-from raftdjango.system_tables.site_tables import RETIRED_TABLE
 
 SITE = Config(name="shop", nodes={"n1": "https://n1.invalid:7001"}).site("n1")
 

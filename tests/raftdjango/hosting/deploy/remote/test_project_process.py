@@ -8,7 +8,7 @@ from dataclasses import asdict
 import pytest
 
 from raftdjango.hosting.deploy.config import Config
-from raftdjango.hosting.deploy.release_analysis import _read_sources
+from raftdjango.hosting.deploy.release_analysis import make_request
 from raftdjango.hosting.deploy.remote import (
     analysis,
     building,
@@ -18,7 +18,7 @@ from raftdjango.hosting.deploy.remote import (
 )
 from raftdjango.hosting.deploy.remote.site import UNIT_DIRECTORY
 from raftdjango.hosting.deploy.remote.system import StepFailed
-from raftdjango.migration_analysis import pending
+from raftdjango.integration.migration_analysis import pending
 from raftdjango.web.command import ASGI_MODULE, WORKER_CLASS
 from tests import ROOT
 from tests.raftdjango.hosting.deploy.fleet import RootedSite
@@ -127,12 +127,7 @@ def test_process_that_cannot_start_reports_its_error(site, release):
 
 def test_analysis_and_empty_migrate_share_a_process(site, release):
     project = releases.project_of(site, release)
-    request = {
-        "sources": _read_sources(),
-        "module": pending.__name__,
-        "function": "read_and_analyze",
-        "args": [["default"], None],
-    }
+    request = make_request(pending.read_and_analyze, ["default"], None)
     analysis.migrate_nothing(site, release, ["migrate"])
     response = analysis.run_script(site, project._asdict(), project.environment, request)
     assert response["result"]["steps"] == []

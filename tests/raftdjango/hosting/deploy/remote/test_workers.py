@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.celery import unit_status
-from raftdjango.data_dir.layout import CHECKS
+from raftdjango.formats.data_dir.layout import CHECKS
 from raftdjango.hosting.deploy import background
 from raftdjango.hosting.deploy.config import Config
 from raftdjango.hosting.deploy.remote import durable, pausing, services, workers

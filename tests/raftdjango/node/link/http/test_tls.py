@@ -20,7 +20,7 @@ import requests
 import uvloop
 from cryptography.hazmat.primitives import serialization
 
-from raftdjango.client.peer_trust import client_context
+from raftdjango.backends.node_client.peer_trust import client_context
 from raftdjango.conf import Settings
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.client import describe_failure, new_session

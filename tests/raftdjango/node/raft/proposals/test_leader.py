@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftcore import NotLeader, ProposalRefused
+from raftdjango.formats.wire.placement import NotAppended
 from raftdjango.node.raft.proposals import leader
 from raftdjango.node.raft.proposals.leader import Intake
-from raftdjango.wire.placement import NotAppended
 
 
 class Core:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.applier import Applied
+from raftdjango.formats.wire.placement import NotAppended
+from raftdjango.node.applier import Applied
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.proposals import pending
 from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
-from raftdjango.wire.placement import NotAppended
 from tests.support.node.fake_group import FakeGroup
 
 

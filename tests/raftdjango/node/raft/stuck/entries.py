@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from django.db.backends.sqlite3 import _functions
 
-from raftdjango.entries import Pins, Statement, WriteSet
+from raftdjango.formats.entries import Pins, Statement, WriteSet
 from raftdjango.ops.repair.reject import find_stuck_entry, reject
 from tests.support.node.nodes import GROUP, command
 from tests.support.simulated_nodes.clockwork import sleep

@@ -12,9 +12,9 @@ from unittest import mock
 import pytest
 
 from raftcore.types import Membership, SnapshotMeta
-from raftdjango.applier import statements
-from raftdjango.entries import ApplyResultKind, Barrier, Pins, Statement, WriteSet
 from raftdjango.exceptions import CommitUncertain
+from raftdjango.formats.entries import ApplyResultKind, Barrier, Pins, Statement, WriteSet
+from raftdjango.node.applier import statements
 from raftdjango.node.context import Context, Process
 from raftdjango.node.database.installing import install, received_snapshot_path
 from raftdjango.node.members.plans import align_log_and_roll_forward

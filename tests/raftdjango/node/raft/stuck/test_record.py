@@ -8,14 +8,14 @@ import pytest
 
 from raftcore.storage.memory import MemoryLog
 from raftcore.types import Entry, EntryKind
-from raftdjango.applier import Halted
-from raftdjango.data_dir import layout
-from raftdjango.entries import Barrier, Command, Reject, encode_command
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.entries import Barrier, Command, Reject, encode_command
+from raftdjango.formats.wire.peer_pb2 import StuckEntry
+from raftdjango.node.applier import Halted
 from raftdjango.node.errors import LogLost
 from raftdjango.node.raft.stuck.decision import Decision, rejections_in
 from raftdjango.node.raft.stuck.record import Promise, RejectionRecord
 from raftdjango.node.raft.stuck.rejection import Rejection
-from raftdjango.wire.peer_pb2 import StuckEntry
 from tests.support.node.states import member_state
 
 PROMISE = Promise(1, until_ms=100, reason="stuck")

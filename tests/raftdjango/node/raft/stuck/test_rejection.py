@@ -6,16 +6,16 @@ import errno
 
 import pytest
 
-from raftdjango.applier import ApplyGate
-from raftdjango.entries import ApplyResultKind
 from raftdjango.exceptions import CommitUncertain
+from raftdjango.formats.entries import ApplyResultKind
+from raftdjango.formats.wire.peer_pb2 import StuckEntry
+from raftdjango.node.applier import ApplyGate
 from raftdjango.node.link.calls import RejectEntry
 from raftdjango.node.raft.stuck import record
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import collect_notes
 from raftdjango.ops.repair.reject import format_stuck_entry
 from raftdjango.ops.repair.resync import resync
-from raftdjango.wire.peer_pb2 import StuckEntry
 from tests.raftdjango.node.raft.stuck.entries import (
     ENDLESS,
     begin_statement,

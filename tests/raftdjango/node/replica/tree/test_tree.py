@@ -13,10 +13,10 @@ from random import Random
 
 import pytest
 
+from raftdjango.formats.wire.tree_pb2 import ReportResponse
 from raftdjango.node.replica.tree.branches import LISTED_MAX
 from raftdjango.node.replica.tree.slots import SLOTS_MAX
 from raftdjango.node.replica.tree.source_selector import ReplicaInfo, SourceSelector
-from raftdjango.wire.tree_pb2 import ReportResponse
 from tests.support.node.nodes import make_table, write
 from tests.support.node.replicas import (
     add_chain,

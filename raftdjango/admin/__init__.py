@@ -2,10 +2,9 @@
 
 * `history/` is the history page. The other modules serve the cluster page.
 * `views.py` handles the requests. It is imported when the page is first visited.
-* `context.py` builds the template context. It uses `diagram.py` for the diagram of the members,
-  and `activity.py` for the plots and the section on slow writes.
+* `context.py` builds the template context, and `plots.py` draws the plots.
 * An action is an operation in `raftdjango.cli.commands` that declares a button. `actions.py`
-  lists and runs the actions, and `log.py` records them in Django's admin log.
+  lists and runs the actions.
 * `consistency/cluster_page_access.py` keeps the page available in an outage, and decides whether it
   may offer actions.
 * `import_previews.py` is not part of the page. It serves the import page of django-import-export.

@@ -5,6 +5,7 @@ This module only collects and formats data. `ops/health` assesses the health of 
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -15,14 +16,15 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.admin.actions import site_actions
-from raftdjango.admin.activity import activity_context
-from raftdjango.admin.diagram import draw_diagram
+from raftdjango.admin.plots import draw_plots, format_timing
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.formats.data_dir.replica_marker import is_replica
 from raftdjango.formats.wire.status import Health
+from raftdjango.ops.health.activity import get_activity
 from raftdjango.ops.health.archive_status import describe_archive
 from raftdjango.ops.health.audit_trail import read_audit_trail
 from raftdjango.ops.health.checks import check_site
+from raftdjango.ops.health.lock_advice import advise
 from raftdjango.ops.health.overview import get_overview, run_concurrently
 from raftdjango.ops.health.replicas import describe_location, describe_replicas
 from raftdjango.ops.health.site_view import build_site_view
@@ -35,6 +37,8 @@ if TYPE_CHECKING:
     from raftdjango.admin.actions import Action
     from raftdjango.formats.wire.status import EventStatus
     from raftdjango.node.problems import Problem
+    from raftdjango.node.status.activity.meter import Tally
+    from raftdjango.ops.health.activity import Activity, LockingTransaction
     from raftdjango.ops.health.overview import Overview
     from raftdjango.ops.health.site_view import Machine, SiteView
 
@@ -60,6 +64,20 @@ HEALTH_LABELS = {
 RECENT_EVENTS_MAX = 6
 """Number of audit trail events that are visible without expanding "Older events"."""
 EVENTS_MAX = 100
+
+BOX_WIDTH = 132
+BOX_HEIGHT = 52
+MARGIN = 16
+"""Space around the boxes. The leader's badge extends into this margin."""
+RADIUS_X_MIN = 130
+RADIUS_Y_MIN = 84
+# In a large cluster, the ring grows with the number of members so that the boxes do not overlap.
+RADIUS_X_PER_MEMBER = 31
+RADIUS_Y_PER_MEMBER = 20
+
+WAITERS_MAX = 8
+OTHER_CALLERS_MAX = 5
+"""Maximum number of callers to list, not counting the callers that are shown with advice."""
 
 
 def page_context(aliases: Sequence[str], subcommands: Collection[str]) -> dict[str, Any]:
@@ -269,3 +287,89 @@ def _to_datetime(unix_time: float | None) -> datetime | None:
     if unix_time is None:
         return None
     return datetime.fromtimestamp(unix_time, timezone.get_current_timezone())
+
+
+def draw_diagram(members: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return the SVG view box, a box for each member, and lines from the leader to the others.
+
+    A member keeps its position when the leader changes, which makes changes easy to spot.
+    """
+    centers = _ring_positions(len(members))
+    boxes: list[dict[str, Any]] = [
+        {"member": member, "x": x, "y": y} for member, (x, y) in zip(members, centers, strict=True)
+    ]
+    leader = next((box for box in boxes if box["member"]["leads"]), None)
+    lines = []
+    if leader is not None:
+        lines = [{"start": leader, "end": box} for box in boxes if box is not leader]
+    return {"view_box": _view_box(centers), "boxes": boxes, "lines": lines}
+
+
+def _ring_positions(count: int) -> list[tuple[int, int]]:
+    radius_x = max(RADIUS_X_MIN, RADIUS_X_PER_MEMBER * count)
+    radius_y = max(RADIUS_Y_MIN, RADIUS_Y_PER_MEMBER * count)
+    start_angle = math.pi / 2 if count == 2 else 0  # Place two members side by side.
+    angles = [2 * math.pi * index / count + start_angle for index in range(count)]
+    return [
+        (round(-radius_x * math.sin(angle)), round(-radius_y * math.cos(angle))) for angle in angles
+    ]
+
+
+def _view_box(centers: Sequence[tuple[int, int]]) -> str:
+    xs = [x for x, _ in centers]
+    ys = [y for _, y in centers]
+    half_width = max([*xs, RADIUS_X_MIN]) + BOX_WIDTH // 2 + MARGIN
+    top = min(ys, default=0) - BOX_HEIGHT // 2 - MARGIN
+    height = max(ys, default=0) + BOX_HEIGHT // 2 + MARGIN - top
+    return f"{-half_width} {top} {2 * half_width} {height}"
+
+
+def activity_context(alias: str) -> dict[str, Any]:
+    """Return the context for `_plots.html` and `_slow_writes.html`.
+
+    The context is empty if no raftnode provides activity statistics.
+    """
+    activity = get_activity(alias)
+    return {} if activity is None else context_from_activity(activity)
+
+
+def context_from_activity(activity: Activity) -> dict[str, Any]:
+    """Convert activity statistics to a template context."""
+    callers = [
+        _caller_context(name, tally, activity.seconds) for name, tally in activity.callers.items()
+    ]
+    callers_with_advice = [caller for caller in callers if caller["advice"]]
+    other_callers = [caller for caller in callers if not caller["advice"]]
+    return {
+        "source": activity.source,
+        "period": format_timing(activity.seconds),
+        "drawing": draw_plots(activity),
+        "holder": _transaction_context(activity.holder) if activity.holder else None,
+        "waiters": [_transaction_context(waiter) for waiter in activity.waiters[:WAITERS_MAX]],
+        "more_waiters": len(activity.waiters[WAITERS_MAX:]) + activity.unnamed_waiters,
+        "callers": callers_with_advice + other_callers[:OTHER_CALLERS_MAX],
+    }
+
+
+def _transaction_context(transaction: LockingTransaction) -> dict[str, Any]:
+    return transaction._asdict() | {"time": format_timing(transaction.seconds)}
+
+
+def _caller_context(name: str, tally: Tally, period_s: float) -> dict[str, Any]:
+    def count_events(prefix: str) -> int:
+        return sum(count for event, count in tally.events.items() if event.startswith(prefix))
+
+    return {
+        "name": name,
+        "holds": tally.holds,
+        "longest": format_timing(tally.longest_s),
+        "held": format_timing(tally.held_s),
+        "waited": format_timing(tally.waited_s),
+        "lost": count_events("lost_"),
+        "conflicts": count_events("conflict_"),
+        "idle_lines": [
+            {"location": location, "time": format_timing(seconds)}
+            for location, seconds in sorted(tally.idle_lines.items(), key=lambda item: -item[1])
+        ],
+        "advice": advise(name, tally, period_s),
+    }

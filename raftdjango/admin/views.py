@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
+import time
 from contextlib import suppress
+from threading import Event, Thread
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.contrib import messages
+from django.contrib.admin.models import CHANGE, LogEntry
+from django.contrib.contenttypes.models import ContentType
 from django.contrib.messages.storage.cookie import CookieStorage
 from django.contrib.messages.storage.session import SessionStorage
 from django.core.exceptions import PermissionDenied
+from django.db import DatabaseError, connections
 from django.http import FileResponse, Http404, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import NoReverseMatch, reverse
+from django.utils import timezone
 from django.utils.http import urlencode
 from django.utils.text import Truncator
 from django.utils.translation import gettext
@@ -26,11 +33,13 @@ from raftdjango.admin.actions import (
     site_actions,
 )
 from raftdjango.admin.context import assess, page_context
-from raftdjango.admin.log import log_action
 from raftdjango.admin.submissions import Outcome, run_once
+from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.cli.commands.repairs import Reject
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.consistency.cluster_page_access import unproven_aliases
+from raftdjango.exceptions import ReplicationError
+from raftdjango.models import Cluster
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.health.overview import get_overview, run_concurrently
 from raftdjango.utils.advice import HERE, command
@@ -38,8 +47,6 @@ from raftdjango.utils.advice import HERE, command
 if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin
     from django.http import HttpRequest, HttpResponse, QueryDict
-
-    from raftdjango.models import Cluster
 
 BUTTONS = {
     operation.name: operation.button for operation in OPERATIONS if operation.button is not None
@@ -50,6 +57,13 @@ TASK_PROBLEMS = [
 ]
 MESSAGE_LENGTH_MAX = 1200
 """Maximum length of a result message. Django drops messages that do not fit in the cookie."""
+
+logger = logging.getLogger("raftdjango.admin")
+
+WRITE_TIMEOUT_S = 1.0
+"""Maximum time that a request waits for its log entry to be written."""
+RETRY_INTERVAL_S = 2.0
+RETRY_TIMEOUT_S = 3600.0
 
 
 class _ActionForm(NamedTuple):
@@ -282,3 +296,58 @@ def _page_url(request: HttpRequest) -> str:
 
 def _navigation_context(request: HttpRequest) -> dict[str, str]:
     return {"selected_alias": request.GET.get("database", ""), "page_url": _page_url(request)}
+
+
+def log_action(
+    user: Any, subcommand: str, alias: str, node: str, result: str, *, has_failed: bool
+) -> bool:
+    """Log an action and its result. Return whether the admin log entry has been written yet.
+
+    The admin log is a database table, and operators often run actions precisely when this machine
+    cannot write. A background thread therefore writes the log entry, and keeps retrying after the
+    response has been sent.
+    """
+    action = f"{subcommand} {node} ({alias})" if node else f"{subcommand} ({alias})"
+    if has_failed:
+        action = gettext("%(action)s, failed") % {"action": action}
+    # Log a warning, because the default logging configuration discards lower levels.
+    logger.warning(
+        "User %r ran the admin action %r. Result: %r", user.get_username(), action, result
+    )
+    fields = {
+        "action_time": timezone.now(),
+        "user_id": user.pk,
+        "object_id": alias,
+        "object_repr": action[:200],
+        "action_flag": CHANGE,
+        "change_message": result,
+    }
+    written = Event()
+    Thread(
+        target=_write_entry, args=(fields, written), name="raftdjango-admin-log", daemon=True
+    ).start()
+    return written.wait(WRITE_TIMEOUT_S)
+
+
+@unchecked()
+def _write_entry(fields: dict[str, Any], written: Event) -> None:
+    deadline = time.monotonic() + RETRY_TIMEOUT_S
+    while True:
+        try:
+            # An earlier attempt with an uncertain outcome may already have created the entry.
+            LogEntry.objects.get_or_create(
+                content_type=ContentType.objects.get_for_model(Cluster), **fields
+            )
+            break
+        except DatabaseError as error:
+            if not isinstance(error, ReplicationError) or time.monotonic() > deadline:
+                logger.error(
+                    "Could not record the action %r in the admin log: %s",
+                    fields["object_repr"],
+                    error,
+                )
+                return
+        finally:
+            connections.close_all()  # A resync may replace the database file between attempts.
+        time.sleep(RETRY_INTERVAL_S)
+    written.set()

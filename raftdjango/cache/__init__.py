@@ -1,7 +1,7 @@
 """A Django cache backend that stores its entries in a replicated database.
 
 * `backend.py` implements Django's cache API.
-* `redis_methods.py` adds django-redis's methods, with the help of `locks.py` and `patterns.py`.
+* `redis_methods.py` adds django-redis's methods, with the help of `locks.py`.
 * `throttling.py` makes Django REST framework's throttles exact.
 * `cachalot.py` corrects the timing of django-cachalot's invalidations.
 * `failures.py` decides which failures are hidden from the caller.
@@ -13,7 +13,6 @@
 * `blind.py` builds the blind writes for `set()`, which are committed in batches.
 * `eviction.py` chooses the entries to evict.
 * `marks.py` stores each writer's position in the other databases.
-* `after_commit.py` stores that position again when the writer's transaction commits.
 * `refills.py` makes readers wait for those positions, and recognizes stale refills.
 * `dropped_values.py` logs the values that are not stored for that reason.
 * `restores.py` detects that another database has been restored or recovered.

@@ -23,7 +23,6 @@ from raftdjango.backends.node_client.work import wait_again
 from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.cache import blind, known_outages, marks, refills, restores, tables
-from raftdjango.cache.after_commit import mark_after_commit
 from raftdjango.cache.dropped_values import Reason, log_dropped_value
 from raftdjango.cache.event_loop import outside_event_loop
 from raftdjango.cache.failures import FailurePolicy
@@ -356,3 +355,43 @@ def _read_marks(replication: Replication, bucket: int) -> tuple[list[Position], 
     except sqlite3.OperationalError as error:
         tables.raise_unless_missing_table(error)
         return [], []
+
+
+class _PendingMarks:
+    """The buckets that one cache has written during a transaction on another database."""
+
+    def __init__(self, alias: str, record: Callable[[set[int]], None]) -> None:
+        self.record = record
+        self.buckets: set[int] = set()
+        self._replication = replication_of(connections[alias])
+        self._last_index = self._replication.last_index
+
+    def record_if_written(self) -> None:
+        if self._replication.last_index != self._last_index:
+            self.record(self.buckets)
+
+
+def mark_after_commit(
+    aliases: Iterable[str], buckets: set[int], record: Callable[[set[int]], None]
+) -> None:
+    """Call `record` once after each open transaction on these databases has committed a write.
+
+    Code often invalidates a key inside the transaction that changes the data, for example in a
+    `post_save` handler. The position that it records then precedes its own commit. With any cache,
+    a visitor can refill the key before that commit. Without a second mark, a visitor on a slow
+    machine could do so for as long as that machine lags.
+    """
+    for alias in aliases:
+        if buckets and connections[alias].in_atomic_block:
+            _pending_marks(alias, record).buckets.update(buckets)
+
+
+def _pending_marks(alias: str, record: Callable[[set[int]], None]) -> _PendingMarks:
+    connection = connections[alias]
+    for _, callback, *_ in connection.run_on_commit:
+        pending = getattr(callback, "__self__", None)
+        if isinstance(pending, _PendingMarks) and pending.record == record:
+            return pending
+    pending = _PendingMarks(alias, record)
+    connection.on_commit(pending.record_if_written, robust=True)
+    return pending

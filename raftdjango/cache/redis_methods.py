@@ -6,6 +6,7 @@ results. For the same reason, a feature that is not supported, such as `client`,
 
 from __future__ import annotations
 
+import re
 from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -15,7 +16,7 @@ from django.utils.module_loading import import_string
 
 from raftdjango.backends.node_client.consistency_scopes import unchecked
 from raftdjango.backends.sqlite3.fences import unfenced
-from raftdjango.cache import patterns, tables
+from raftdjango.cache import tables
 from raftdjango.cache.locks import CacheLock
 
 if TYPE_CHECKING:
@@ -34,6 +35,14 @@ _SELECT_KEYS = (
     "ORDER BY name LIMIT %s"
 )
 _SELECT_EXPIRY = "SELECT expires FROM raft_cache WHERE namespace = %s AND name = %s"
+
+_SPECIAL = re.compile(r"[*?\[\\]")
+_SET_ITEM = re.compile(
+    rb"\\(?P<escaped>.)|(?P<first>[^\]])-(?P<last>.)|(?P<plain>[^\]])", re.DOTALL
+)
+_TOKEN = re.compile(
+    rb"\[(?P<negated>\^?)(?P<items>(?:" + _SET_ITEM.pattern + rb")*)\]?|\\?.", re.DOTALL
+)
 
 
 def default_reverse_key(full_key: str, prefix: str) -> str:
@@ -167,10 +176,8 @@ class RedisMethods(BaseCache):
 
     def _scan(self, search: str, prefix: str, version: int | None) -> Iterator[tuple[str, int]]:
         """Yield the full key and the size of each unexpired entry that matches a pattern."""
-        version_pattern = patterns.escape(str(self.version if version is None else version))
-        pattern = patterns.KeyPattern(
-            self.key_func(search, patterns.escape(prefix), version_pattern)
-        )
+        version_pattern = escape_pattern(str(self.version if version is None else version))
+        pattern = KeyPattern(self.key_func(search, escape_pattern(prefix), version_pattern))
         rows = self._database.query(_SELECT_KEYS, pattern.prefix, SCAN_ROWS)
         while rows:
             for full_key, size, expires in rows:
@@ -196,3 +203,50 @@ def _next_batch(entries: Iterator[tuple[str, int]]) -> list[str]:
 
 def _remove_keys(keys: list[str], writer: CacheWriter) -> int:
     return writer.remove(*keys)
+
+
+def escape_pattern(text: str) -> str:
+    """Return a pattern that matches only this text."""
+    return _SPECIAL.sub(r"\\\g<0>", text)
+
+
+class KeyPattern:
+    """A compiled glob pattern.
+
+    `*` matches any bytes, `?` matches one byte, `[a-c]` and `[^a-c]` match one byte of a set, and a
+    backslash escapes the next character. Every pattern is valid, even if a set is never closed.
+    """
+
+    def __init__(self, pattern: str) -> None:
+        self.prefix = _SPECIAL.split(pattern, maxsplit=1)[0]
+        """The text with which every matching key begins."""
+        segments = [b""]
+        for token in _TOKEN.finditer(pattern.encode()):
+            if token[0] == b"*":
+                segments.append(b"")
+            else:
+                segments[-1] += _translate(token)
+        # Atomic groups keep a pattern with many asterisks from taking exponential time.
+        expression = segments[0] + b"".join(b"(?>.*?%b)" % middle for middle in segments[1:-1])
+        if len(segments) > 1:
+            expression += b".*" + segments[-1]
+        self._expression = re.compile(expression, re.DOTALL)
+
+    def matches(self, key: str) -> bool:
+        """Return whether the whole key matches."""
+        return self._expression.fullmatch(key.encode()) is not None
+
+
+def _translate(token: re.Match[bytes]) -> bytes:
+    """Return a regular expression for a token that matches one byte."""
+    if token[0] == b"?":
+        return b"."
+    if token["items"] is None:
+        return re.escape(token[0][-1:])
+    members: set[int] = set()
+    for item in _SET_ITEM.finditer(token["items"]):
+        ends = item["escaped"] or item["plain"] or item["first"] + item["last"]
+        members.update(range(min(ends), max(ends) + 1))
+    if token["negated"]:
+        members = set(range(256)) - members
+    return b"[%b]" % re.escape(bytes(members)) if members else b"(?!)"

@@ -8,20 +8,27 @@ this table and the documentation match the code.
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from functools import wraps
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import celery
 from celery import bootsteps
 from celery.signals import worker_init
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 
-from raftdjango.celery import on_commit, reuse
+from raftdjango.celery import on_commit
 from raftdjango.celery.blocked_results import reject_blocked_joins, reject_blocked_waits
 from raftdjango.celery.broker import SCHEME, broker_alias, sending
+from raftdjango.conf import followed_alias, replicated_aliases
 from raftdjango.integration.patches.table import Feature
 from raftdjango.shards.databases import all_shards
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 NEWEST_TESTED = (5, 7)
 """The newest Celery release series that raftdjango has been tested with."""
@@ -29,6 +36,25 @@ UPGRADE_HINT = (
     "Upgrade raftdjango, or install a tested version of Celery: "
     f'pip install "celery~={NEWEST_TESTED[0]}.{NEWEST_TESTED[1]}.0"'
 )
+
+
+def allow_reuse(close_database: Callable[..., None]) -> Callable[..., None]:
+    """Wrap `DjangoWorkerFixup.close_database()` so that a later task can reuse the connections.
+
+    Celery closes Django's connections before and after each task. Without reuse, a task would have
+    to open every replicated database and parse its schema before it could start.
+    """
+
+    @wraps(close_database)
+    def close(*args: Any, **kwargs: Any) -> None:
+        aliases = replicated_aliases()
+        with ExitStack() as stack:
+            for connection in connections.all(initialized_only=True):
+                if followed_alias(connection.alias) in aliases:
+                    stack.enter_context(connection.between_requests())  # type: ignore[attr-defined]
+            close_database(*args, **kwargs)
+
+    return close
 
 
 @dataclass(frozen=True, eq=False)
@@ -164,7 +190,7 @@ FEATURES = (
     ),
     CeleryFeature(
         "keep SQLite connections open between tasks",
-        patches={"celery.fixups.django:DjangoWorkerFixup.close_database": reuse.allow_reuse},
+        patches={"celery.fixups.django:DjangoWorkerFixup.close_database": allow_reuse},
     ),
     CeleryFeature(
         "synchronize revoked tasks and logical clocks between workers",

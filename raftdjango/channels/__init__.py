@@ -1,10 +1,7 @@
 """A channel layer for Django Channels that sends its messages through a replicated table.
 
 * `layer.py` implements the Channels API, including calls inside a transaction.
-* `calling_thread.py` finds the thread that may have such a transaction.
-* `encoding.py` converts messages to and from bytes.
 * `endpoint.py` connects one process to the table, using the threads in `batching.py`.
-* `catch_ups.py` decides when a change to a group must wait for the leader.
 * `table.py` contains the queries.
 * `inboxes.py` holds a process's undelivered messages and group memberships in memory.
 """

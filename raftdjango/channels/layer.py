@@ -14,18 +14,20 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 import weakref
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from asgiref.sync import sync_to_async
-from channels.exceptions import ChannelFull
+import msgpack  # type: ignore[import-untyped]
+from asgiref.sync import AsyncToSync, async_to_sync, sync_to_async
+from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from raftdjango.backends.sqlite3 import forking
-from raftdjango.channels.calling_thread import has_calling_thread, in_calling_thread
-from raftdjango.channels.encoding import decode, encode
 from raftdjango.channels.endpoint import Endpoint, Read
 from raftdjango.channels.table import Kind, MessageTable, Operation
 from raftdjango.shards.current import current_shard_or_none
@@ -34,10 +36,14 @@ from raftdjango.transaction.yielding import yield_before_waiting
 
 if TYPE_CHECKING:
     import re
+    from collections.abc import Callable
 
     from raftdjango.channels.batching import BatchThread
 
 T = TypeVar("T")
+
+MESSAGE_BYTES_MAX = 3 * 1024 * 1024
+"""The specification requires support for 1 MB of JSON. As MessagePack, floats can be larger."""
 
 
 class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
@@ -100,7 +106,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
     async def send(self, channel: str, message: dict[str, Any]) -> None:
         """Send a message to a channel. Raise `ChannelFull` if it is known to be full."""
         self.require_valid_channel_name(channel)
-        payload = encode(message)
+        payload = encode_message(message)
         capacity = self.get_capacity(channel)
         if await self._count_messages(channel) >= capacity:
             raise ChannelFull(
@@ -139,7 +145,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
                     # The sender may need a write lock that the caller's transaction holds.
                     await in_calling_thread(lambda: bool(yield_before_waiting()))
                 await has_message
-        return decode(payload)
+        return decode_message(payload)
 
     async def _start_claiming(self, channel: str) -> None:
         endpoint = self._endpoint
@@ -184,7 +190,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
     async def group_send(self, group: str, message: dict[str, Any]) -> None:
         """Send a message to every channel in a group that isn't full."""
         self.require_valid_group_name(group)
-        await self._write(Operation(Kind.GROUP_SEND, group=group, payload=encode(message)))
+        await self._write(Operation(Kind.GROUP_SEND, group=group, payload=encode_message(message)))
 
     # -- Cleaning up ----------------------------------------------------------------------------
 
@@ -262,3 +268,89 @@ def _require_positive(name: str, value: object) -> None:
         raise ImproperlyConfigured(
             f"The channel layer's option {name} must be a positive number, not {value!r}."
         )
+
+
+def encode_message(message: dict[str, Any]) -> bytes:
+    """Return the encoded message, or raise `TypeError` or `MessageTooLarge`."""
+    if not isinstance(message, dict):
+        raise TypeError(f"A channel message must be a dict, not {type(message).__name__}.")
+    try:
+        payload: bytes = msgpack.packb(message)
+        # Some values, such as a tuple used as a key, can be encoded but not decoded. The sender
+        # should get that error rather than every receiver.
+        decode_message(payload)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise TypeError(
+            f"The channel message cannot be serialized: {error}. Use only dicts, lists, strings, "
+            "bytes, 64-bit integers, floats, booleans and None."
+        ) from error
+    if len(payload) > MESSAGE_BYTES_MAX:
+        raise MessageTooLarge(
+            f"The channel message has {len(payload):,} bytes, but the limit is "
+            f"{MESSAGE_BYTES_MAX:,}. Store the data in a model or a file, and send its key instead."
+        )
+    return payload
+
+
+def decode_message(payload: bytes) -> dict[str, Any]:
+    """Return a new copy of an encoded message."""
+    message: dict[str, Any] = msgpack.unpackb(payload, strict_map_key=False)
+    return message
+
+
+def has_calling_thread() -> bool:
+    """Return whether the running coroutine was started through `async_to_sync()`."""
+    return (
+        getattr(AsyncToSync.executors, "current", None) is not None
+        or asyncio.get_running_loop() in AsyncToSync.loop_thread_executors
+    )
+
+
+async def in_calling_thread(function: Callable[[], bool]) -> bool:
+    """Call a function in the thread that is waiting in `async_to_sync()`, or else return False.
+
+    Without such a thread, `sync_to_async()` would use the thread that all synchronous consumers
+    share, and one slow consumer would delay every message.
+
+    asgiref has no documented way to tell whether there is such a thread, so this module reads two
+    of its undocumented attributes. A system check calls `supports_asgiref()` to verify that they
+    work.
+    """
+    if not has_calling_thread():
+        return False
+    has_started = False
+
+    def call() -> bool:
+        nonlocal has_started
+        has_started = True
+        return function()
+
+    try:
+        return await sync_to_async(call)()
+    except RuntimeError:
+        if has_started:
+            raise
+        return False  # This task has outlived the `async_to_sync()` call that created it.
+
+
+def supports_asgiref() -> bool:
+    """Return whether `in_calling_thread()` works with the installed version of asgiref."""
+
+    def is_reachable() -> bool:
+        caller = threading.current_thread()
+        return async_to_sync(in_calling_thread)(lambda: threading.current_thread() is caller)
+
+    async def probe_asgi_server() -> bool:
+        if await in_calling_thread(lambda: True):
+            return False  # No thread is waiting for this coroutine.
+        return await sync_to_async(is_reachable, thread_sensitive=False)()
+
+    def probe() -> bool:
+        return is_reachable() and asyncio.run(probe_asgi_server())
+
+    # Use a new thread and context, because the caller may already be inside an event loop.
+    with ThreadPoolExecutor(1) as executor:
+        try:
+            return executor.submit(Context().run, probe).result()
+        except AttributeError:
+            return False

@@ -13,5 +13,8 @@ sites.py              selects the project and the deployed site that a command a
 local.py              passes a command to `manage.py raftctl` on this machine instead
 project.py            loads the project through manage.py
 context.py            runs a command on the developer's computer, and sends it to a machine
+terminal.py           prints messages and asks questions, and `progress_line.py` shows progress
+relayed_terminal.py   does the same for an operator at another computer
+removed.py            the errors for removed commands and options
 operator_commands.py  runs `raftctl` and its siblings without manage.py
 """

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -12,18 +13,23 @@ from django.conf import settings
 from django.core.management.base import CommandError
 
 from raftdjango.cli.catalog import Runs
-from raftdjango.cli.site_errors import site_errors
 from raftdjango.cli.terminal import Terminal
 from raftdjango.hosting.deploy.config import read_config
 from raftdjango.hosting.deploy.console import Console
 from raftdjango.management.operator_command import OperatorCommand
-from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.utils.files.output import flush_each_line
+from raftdjango.ops.errors import (
+    EXIT_FAILED,
+    EXIT_INTERRUPTED,
+    EXIT_NOT_ATTEMPTED,
+    OperationAborted,
+    UsageError,
+)
+from raftdjango.utils.files.output import command_output, flush_each_line
 from raftdjango.utils.files.unix import IS_UNIX
 
 if TYPE_CHECKING:
     from argparse import Namespace
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from raftdjango.cli.catalog import Entry
     from raftdjango.cli.command import Command
@@ -178,3 +184,24 @@ def _describe_site(config: Config) -> str:
     name = config.domains[0] if config.domains else config.name
     hosts = ", ".join(map(config.host, config.nodes))
     return f"Site: {name} on {hosts} ({settings.SETTINGS_MODULE})"
+
+
+@contextmanager
+def site_errors(console: Console, interrupt_message: str) -> Iterator[None]:
+    """Turn an expected error into a `CommandError` that shows no secrets."""
+    try:
+        yield
+    except UsageError as error:
+        raise CommandError(console.redact(str(error)), returncode=EXIT_NOT_ATTEMPTED) from None
+    except OperationAborted as error:
+        raise CommandError(console.redact(str(error))) from None
+    except BrokenPipeError:
+        # A reader such as `head` has exited. Python would fail again when it flushes the rest.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), command_output().fileno())
+        sys.exit(EXIT_FAILED)
+    except OSError as error:
+        raise CommandError(f"The command failed on your computer: {error}.") from None
+    except KeyboardInterrupt:
+        if interrupt_message:
+            console.warn(f"Interrupted. {interrupt_message}")
+        sys.exit(EXIT_INTERRUPTED)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from raftdjango.cli.catalog import Runs
 from raftdjango.ops.errors import UsageError
-from raftdjango.utils.upgrades import REMOVAL_ADVICE
+from raftdjango.utils.advice import REMOVAL_ADVICE
 
 if TYPE_CHECKING:
     from argparse import Namespace

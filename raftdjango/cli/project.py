@@ -18,7 +18,7 @@ from raftdjango.init.manage_py import run_until_command
 from raftdjango.management.isolation import isolation
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.settings import missing_variables
-from raftdjango.utils.upgrades import UPGRADE_STEPS
+from raftdjango.utils.advice import UPGRADE_STEPS
 
 if TYPE_CHECKING:
     from argparse import Namespace

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import SUPPRESS, Action, ArgumentParser
 from typing import Any, NoReturn
 
-from raftdjango.utils.upgrades import UPGRADE_STEPS
+from raftdjango.utils.advice import UPGRADE_STEPS
 
 
 class Removed(Action):

@@ -1,6 +1,7 @@
-"""Install and operate a site on rented servers. The database itself does not need this package.
+"""Install and operate a site on servers or in containers.
 
 deploy/       `raftdjango deploy`, and the code that it runs on the machines; start reading here
+container/    `raftdjango run`, which supervises a site's processes in a container
 cutover/      the steps of a cutover that run in the project's own Python
 fingerprint/  describes what a raftnode uses, so that a deploy can leave it running
 systemd/      generates the units

@@ -8,12 +8,10 @@ be after the edits.
 * `project.py` finds the project and starts the child processes, whose code is in `child/`.
 * `manage_py.py` runs `manage.py` up to the point where it would run a command.
 * `info.py` defines what the child processes report, and `errors.py` defines the exception.
-* `rehearsal.py` finds the reasons to stop before the first question.
 * `survey.py` inspects the project, and `modules.py` finds its other settings modules.
 * `switches.py` explains how to replace a module that chooses between environments.
 * `engine.py` replaces an engine that extends Django's SQLite backend.
 * `features.py` and `production.py` choose the arguments of the two calls.
-* `compressor.py` declares the build commands for django-compressor.
 * `settings_edits.py` decides which modules get the calls, and verifies the result.
 * `text.py` formats the calls and appends them to a file's contents.
 * `requirements/`, `gitignore.py` and `docker.py` edit the project's other files.

@@ -1,4 +1,9 @@
-"""Writes the Dockerfile and the Compose file of a site that runs in containers."""
+"""Writes the Dockerfile and the Compose file of a site that runs in containers.
+
+The image gets the minor version of Python in which `init` has checked the project, whatever
+`.python-version` says. Each program is otherwise the latest release, which has the security fixes,
+unless the project's own requirements would make the build fail with that release.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +11,15 @@ import os
 import re
 import secrets
 import shlex
+import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+from packaging.specifiers import InvalidSpecifier, SpecifierSet
 
 from raftdjango.hosting.deploy.remote import poetry_lock
-from raftdjango.init import image_versions
 from raftdjango.init.child.loading import placeholder_for
 from raftdjango.init.own_dockerfile import describe_edits
 from raftdjango.init.text import Edit
@@ -85,6 +93,10 @@ COMPOSE_SERVICE = """\
     ports: ["127.0.0.1:800{number}:{port}"]
     volumes: ["n{number}:/data", "backups:/backups"]
 """
+
+CLAUSE = re.compile(r"(?P<operator>[<>=!~^]*)\s*(?P<version>\d[\d.*]*)")
+"""One comparison, in either the standard syntax or Poetry's."""
+UPPER_LIMITS = {"", "=", "==", "===", "<", "<="}
 
 
 def _poetry_options(lock: poetry_lock.Table, pyproject: poetry_lock.Table) -> list[str]:
@@ -178,11 +190,11 @@ class Image:
         pyproject = self.requirements.with_name("pyproject.toml")
         if path == LOCK_FILE:
             options = sync_options(read_toml(pyproject), poetry_lock.PRODUCTION_NAMES)
-            uv = shlex.quote(image_versions.uv_requirement(pyproject.parent))
+            uv = shlex.quote(uv_requirement(pyproject.parent))
             return UV_INSTALLER.format(uv=uv, options=" ".join(options))
         if path == poetry_lock.FILE_NAME:
             options = _poetry_options(read_toml(self.requirements), read_toml(pyproject))
-            poetry = shlex.quote(image_versions.poetry_requirement(pyproject.parent))
+            poetry = shlex.quote(poetry_requirement(pyproject.parent))
             return POETRY_INSTALLER.format(poetry=poetry, options=" ".join(options))
         return f"RUN pip install --no-cache-dir -r {shlex.quote(path)}"
 
@@ -200,7 +212,7 @@ class Image:
 
     def _dockerfile(self) -> str:
         return DOCKERFILE.format(
-            python=image_versions.python_version(self.requirements.parent),
+            python=python_version(self.requirements.parent),
             installation="\n".join(self._installation()),
             variables=self._variables(),
             build="".join(f"{line}\n" for line in self._build()),
@@ -224,3 +236,56 @@ class Image:
                 for number in (1, 2, 3)
             ),
         )
+
+
+def python_version(directory: Path) -> str:
+    """Return the version for the base image, given the directory of the requirements."""
+    major, minor, patch = map(str, sys.version_info[:3])
+    limits_patch = any(
+        operator in UPPER_LIMITS and "*" not in version and version.split(".")[:2] == [major, minor]
+        for operator, version in CLAUSE.findall(" ".join(_python_constraints(directory)))
+    )
+    return f"{major}.{minor}.{patch}" if limits_patch else f"{major}.{minor}"
+
+
+def _python_constraints(directory: Path) -> list[str]:
+    pyproject = directory / "pyproject.toml"
+    return [
+        _read(pyproject, "project", "requires-python"),
+        _read(pyproject, "tool", "poetry", "dependencies", "python"),
+        _read(directory / LOCK_FILE, "requires-python"),  # It covers all members of a workspace.
+    ]
+
+
+def uv_requirement(directory: Path) -> str:
+    constraint = _read(directory / "uv.toml", "required-version") or _read(
+        directory / "pyproject.toml", "tool", "uv", "required-version"
+    )
+    return _requirement("uv", constraint)
+
+
+def poetry_requirement(directory: Path) -> str:
+    constraint = _read(directory / "pyproject.toml", "tool", "poetry", "requires-poetry")
+    return _requirement("poetry", constraint)
+
+
+def _requirement(name: str, constraint: str) -> str:
+    """Return a requirement for pip that allows no version that the constraint forbids."""
+    first_alternative = constraint.partition("|")[0]
+    clauses = [_to_standard(*clause) for clause in CLAUSE.findall(first_alternative)]
+    with suppress(InvalidSpecifier):
+        return f"{name}{SpecifierSet(','.join(clauses))}"
+    return name
+
+
+def _to_standard(operator: str, version: str) -> str:
+    if operator in {"^", "~"}:
+        return f"~={'.'.join([*version.split('.'), '0', '0'][:3])}"
+    return f"=={version}" if operator in {"", "="} else f"{operator}{version}"
+
+
+def _read(path: Path, *keys: str) -> str:
+    value: Any = read_toml(path) if path.is_file() else {}
+    for key in keys:
+        value = value.get(key) if isinstance(value, dict) else None
+    return value if isinstance(value, str) else ""

@@ -18,9 +18,9 @@ from __future__ import annotations
 import os
 import textwrap
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.init.compressor import BUILD_COMMANDS, plan_compression
 from raftdjango.init.engine import describe_replacement, replacement_lines
 from raftdjango.init.errors import InitError
 from raftdjango.init.features import QUESTIONS, needs_atomic_requests
@@ -29,7 +29,6 @@ from raftdjango.init.text import Edit, Expression, format_arguments, literal
 
 if TYPE_CHECKING:
     from collections.abc import Collection
-    from pathlib import Path
 
     from raftdjango.init.errors import Obstacles
     from raftdjango.init.features import Features
@@ -42,6 +41,13 @@ FALLBACK_MODULE = "cluster_settings"
 ATOMIC_REQUESTS = 'DATABASES["default"]["ATOMIC_REQUESTS"] = True  # noqa: F405'
 THIS_FILE = "pathlib.Path(__file__).resolve()"
 """The class is qualified, because the settings may import another `Path`, as from `environ`."""
+
+BUILD_COMMANDS = ["manage.py collectstatic", "manage.py compress"]
+OFFLINE_NOTE = (
+    "django-compressor cannot write to a deployed release, so production now uses offline "
+    "compression. If a {% compress %} block uses template variables, list their values in "
+    "COMPRESS_OFFLINE_CONTEXT."
+)
 
 
 class SettingsEditor:
@@ -398,3 +404,26 @@ def _imports_for(statements: list[str]) -> list[str]:
 
 def _has_features(info: SettingsInfo, names: frozenset[str]) -> bool:
     return info.database.is_replicated and names <= info.features and not info.missing_aliases
+
+
+def plan_compression(settings: SettingsInfo, root: Path) -> tuple[list[str], list[str]]:
+    """Return the lines to add to the production settings, and the notes for the user."""
+    # The command `compress` fails if no template has the tag.
+    if settings.compression is None or not _uses_tag(root):
+        return [], []
+    lines = [
+        'COMPRESS_CSS_HASHING_METHOD = "content"  # All machines must produce the same files.',
+        f'RAFTDJANGO["DEPLOY"]["BUILD"] = {literal(BUILD_COMMANDS)}  # noqa: F405',
+    ]
+    if settings.compression == "offline":
+        return lines, []
+    return ["COMPRESS_OFFLINE = True", *lines], [OFFLINE_NOTE]
+
+
+def _uses_tag(root: Path) -> bool:
+    for directory, subdirectories, names in os.walk(root):
+        subdirectories[:] = set(subdirectories) - {".git", "node_modules", "site-packages"}
+        templates = [Path(directory, name) for name in names if name.endswith(".html")]
+        if any(path.is_file() and b"endcompress" in path.read_bytes() for path in templates):
+            return True
+    return False

@@ -13,8 +13,12 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from django.apps import apps
 from django.core.management.base import CommandError
-from django.db import connections, transaction
+from django.db import connections, router, transaction
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.recorder import MigrationRecorder
+from django.db.migrations.state import ProjectState
 
 from raftdjango.backends.node_client.local_database import adoption_instructions
 from raftdjango.backends.sqlite3.capture.project_triggers import triggers_to_recreate
@@ -30,21 +34,23 @@ from raftdjango.exceptions import (
 )
 from raftdjango.formats.sql.quoting import quote
 from raftdjango.integration.migration_lease import migration_lock
-from raftdjango.management.late_apps import find_late_apps, run_recorded_migrations
 from raftdjango.management.migration_progress import StatementTracker, show_progress
-from raftdjango.management.migration_transaction import atomic_migration
+from raftdjango.management.migration_transaction import atomic_migration, schema_transaction
 from raftdjango.management.missing_tables import (
     create_dropped_tables,
     dropped_models,
     has_unapplied_migrations,
 )
+from raftdjango.shards.databases import sharded_apps
 from raftdjango.transaction import transaction_mode
 from raftdjango.utils.files.sqlite_temp import set_sqlite_temp_directory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from django.apps.registry import Apps
     from django.core.management.base import BaseCommand
+    from django.db.backends.base.base import BaseDatabaseWrapper
     from django.db.migrations import Migration
 
     from raftdjango.backends.sqlite3.replication import Replication
@@ -295,3 +301,61 @@ def _use_raftnode_temp_directory() -> None:
     # Tests run without a raftnode, so the directory may not exist.
     if directory.is_dir():
         set_sqlite_temp_directory(directory)
+
+
+def find_late_apps(connection: BaseDatabaseWrapper) -> list[str]:
+    """Return the sharded apps that have recorded migrations but no tables in this shard.
+
+    Django records every migration as applied in every database, even if the router prevented it
+    from running there. `migrate` alone would therefore never create the tables of such an app in
+    the shards.
+    """
+    recorded = {label for label, _ in MigrationRecorder(connection).applied_migrations()}
+    # Check the current models first. That is cheap and almost always rules out every app.
+    labels = _apps_without_tables(connection, apps, recorded.intersection(sharded_apps()))
+    if not labels:
+        return []
+    state, migrations = _recorded_migrations(connection)
+    for migration in migrations:
+        migration.mutate_state(state, preserve=False)
+    return _apps_without_tables(connection, state.apps, labels)
+
+
+def run_recorded_migrations(connection: BaseDatabaseWrapper, labels: list[str]) -> None:
+    """Run the recorded migrations of the given apps in a single transaction."""
+    state, migrations = _recorded_migrations(connection)
+    with schema_transaction(connection):
+        for migration in migrations:
+            if migration.app_label in labels:
+                with connection.schema_editor() as editor:
+                    state = migration.apply(state, editor)
+            else:
+                migration.mutate_state(state, preserve=False)
+
+
+def _recorded_migrations(connection: BaseDatabaseWrapper) -> tuple[ProjectState, list[Migration]]:
+    """Return the initial project state and the recorded migrations in dependency order."""
+    executor = MigrationExecutor(connection)
+    loader = executor.loader
+    plan = executor.migration_plan(loader.graph.leaf_nodes(), clean_start=True)
+    migrations = [
+        migration
+        for migration, _ in plan
+        if (migration.app_label, migration.name) in loader.applied_migrations
+    ]
+    return ProjectState(real_apps=loader.unmigrated_apps), migrations
+
+
+def _apps_without_tables(
+    connection: BaseDatabaseWrapper, registry: Apps, labels: Iterable[str]
+) -> list[str]:
+    tables = set(connection.introspection.table_names(include_views=True))
+    metas = [
+        model._meta
+        for model in registry.get_models()
+        if model._meta.can_migrate(connection)
+        and router.allow_migrate_model(connection.alias, model)
+    ]
+    apps_with_models = {meta.app_label for meta in metas}
+    apps_with_tables = {meta.app_label for meta in metas if meta.db_table in tables}
+    return sorted(apps_with_models.intersection(labels) - apps_with_tables)

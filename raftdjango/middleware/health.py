@@ -35,13 +35,15 @@ visitors, because they reach it only if no other machine takes them.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import sqlite3
+import threading
 import time
 from contextlib import closing, suppress
 from enum import Enum, StrEnum, auto
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.db import DatabaseError
@@ -73,7 +75,6 @@ from raftdjango.formats.data_dir.replica_marker import is_replica
 from raftdjango.formats.wire.status import established_groups
 from raftdjango.middleware.base import Middleware
 from raftdjango.middleware.maintenance_page import MAINTENANCE_HEADERS, MAINTENANCE_PAGE
-from raftdjango.middleware.shared_result import SharedResult
 from raftdjango.settings.deploy import deploy_settings
 from raftdjango.utils.files import unsynced
 from raftdjango.utils.forks import PerProcess
@@ -96,6 +97,13 @@ STATUS_TIMEOUT_S = 2.0
 CATCH_UP_TIMEOUT_S = 1.0
 RETIREMENT_CACHE_S = 1.0
 """How long pages are served without checking again. The backend checks every write."""
+
+T = TypeVar("T")
+
+RESULT_LIFETIME_S = 0.5
+"""How long a result is reused. A longer time would delay the proxy's reaction to a failure."""
+STALE_S_MAX = 3.0
+"""How long a result is reused while another thread is already computing the next one."""
 
 
 class MachineStatus(StrEnum):
@@ -360,3 +368,26 @@ def _is_draining() -> bool:
         return bool(os.listdir(directory))  # noqa: PTH208
     except OSError:
         return False
+
+
+class SharedResult(Generic[T]):
+    """Calls a function in at most one thread at a time, and reuses its result."""
+
+    _value: T
+
+    def __init__(self, compute: Callable[[], T]) -> None:
+        self._compute = compute
+        self._mutex = threading.Lock()
+        self._computed_at = -math.inf
+
+    def get(self) -> T:
+        """Return a recent result. This takes at most as long as one call of the function."""
+        requested_at = time.monotonic()
+        if self._mutex.acquire(blocking=requested_at - self._computed_at >= STALE_S_MAX):
+            try:
+                if requested_at - self._computed_at >= RESULT_LIFETIME_S:
+                    self._value = self._compute()
+                    self._computed_at = time.monotonic()
+            finally:
+                self._mutex.release()
+        return self._value

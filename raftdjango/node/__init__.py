@@ -15,6 +15,9 @@ layers, and each may import only the layers listed below it:
     guards/      protection against cloned disks, split brain and rolled-back disks
     database/    the local database: applying entries, corruption, comparisons, snapshots
     link/        messages and calls between nodes, and the HTTP server
+    write_lock/  the rules of the write lock and of row locks, without any I/O
+    applier/     the state machine, which applies an entry to a SQLite file
 
-All layers build on `context.py`, `problems/`, `removals.py`, `tasks.py` and `wakeups.py`.
+The last two also run in a project's tests, which have no raftnode. The other layers build on
+`context.py`, `problems/`, `removals.py`, `tasks.py` and `wakeups.py`.
 """

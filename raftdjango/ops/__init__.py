@@ -5,10 +5,11 @@ are grouped by subject:
 
     adoption/        adopt
     alerts/          alerts
+    api/             the raftnode's HTTP endpoints, including the status and the metrics
     autobackup/      autobackup
     backups/         backup, the checks of backup files, and the replay of the archive
     conversion/      convert
-    cron/            raftonce
+    cron/            jobs and raftonce
     health/          status, and the data on the admin page
     history/         history
     missing_rows/    restore --missing-rows
@@ -17,6 +18,7 @@ are grouped by subject:
     restore/         restore
     text/            parsing and formatting of times and values
     timelines/       the choice of a timeline and a log entry for --as-of
+    undo/            undo
     certificates.py  raftcerts
     clone.py         clone
     media.py         raftfiles
@@ -25,8 +27,7 @@ are grouped by subject:
 `site_locations.py` tells them whether the archive or the backups belong to another site.
 `site_record.py` tells them whether the site is production.
 `archive_claim.py` keeps a container from writing there until it knows.
-`docs/internals/architecture.md` lists the layers of this package.
 
-These modules run in the command's own process, not in the raftnode. They print nothing, and report
-failures by raising `OperationAborted` with a message for the operator.
+Apart from `api/`, these modules run in the command's own process, not in the raftnode. They print
+nothing, and report failures by raising `OperationAborted` with a message for the operator.
 """

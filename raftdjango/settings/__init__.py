@@ -11,7 +11,6 @@ once. They run before Django is set up, so they must not read `django.conf.setti
     aliases.py      finds the other aliases of a replicated database
     data_paths.py   moves data files out of the checkout
     queue_workers.py  the workers of task queues other than Celery
-    error_log.py    sends the exceptions of views to the journal
     log_files.py    sets up logging on a computer without the servers' log directories
     mail.py         the mail server and the recipients of alerts
     project_threads.py  keeps our own processes from running the apps' threads

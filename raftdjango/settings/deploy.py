@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 from django.conf import settings
 
 from raftdjango.settings.proxy import DOMAIN_PATTERN
+from raftdjango.utils.advice import REMOVAL_ADVICE
 from raftdjango.utils.sizing import AUTO, PROCESSES_MAX, WEB_WORKERS_MIN
-from raftdjango.utils.upgrades import REMOVAL_ADVICE
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -8,9 +8,10 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
+from django.conf import global_settings
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.conf import ENGINE, RESERVED_FOR
@@ -20,7 +21,6 @@ from raftdjango.settings.arguments import HOST, is_host_name, reject, settings_h
 from raftdjango.settings.backups import use_backups
 from raftdjango.settings.data_paths import move_data, move_huey_queue
 from raftdjango.settings.deploy import SITE_NAME
-from raftdjango.settings.error_log import log_errors
 from raftdjango.settings.mail import add_admins, use_mail_server
 from raftdjango.settings.missing_variables import is_for_remote_site
 from raftdjango.settings.namespace import (
@@ -30,7 +30,7 @@ from raftdjango.settings.namespace import (
     has_app,
 )
 from raftdjango.settings.proxy import use_cdn, use_proxy
-from raftdjango.utils.upgrades import UPGRADE_STEPS
+from raftdjango.utils.advice import UPGRADE_STEPS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -43,6 +43,12 @@ UNUSED_KEY = os.urandom(32).hex()
 TLS_FILES = {"CA_FILE": "ca.crt", "CERT_FILE": "node.crt", "KEY_FILE": "node.key"}
 WAGTAIL_PLACEHOLDER = re.compile(r"http://(example\.com|(localhost|127\.0\.0\.1)(:\d+)?)/?")
 """The `WAGTAILADMIN_BASE_URL` that `wagtail start` writes, or that of a development server."""
+
+CONFIG_FUNCTION = "raftdjango.settings.log_files.dict_config"
+HANDLER = "raftdjango.journal"
+STREAM_HANDLER = "logging.StreamHandler"
+LOGGERS = ("django.request", "django.security")
+"""Configuring their parent, `django`, would remove its default handler that emails `ADMINS`."""
 
 
 @settings_helper
@@ -261,3 +267,41 @@ def _use_static_files(settings: Namespace, *, serve: bool) -> None:
     if serve:
         path = "whitenoise.middleware.WhiteNoiseMiddleware"
         add_middleware(settings, path, after=BEFORE_FILE_SERVERS)
+
+
+def log_errors(settings: Namespace) -> None:
+    """Add a handler to each of `LOGGERS` whose records don't reach a stream already.
+
+    Without `DEBUG`, Django only emails these errors. Loggers outside Django need no handler,
+    because Python prints their warnings and errors by default.
+    """
+    default_function = global_settings.LOGGING_CONFIG
+    if settings.get("LOGGING_CONFIG", default_function) not in {default_function, CONFIG_FUNCTION}:
+        return  # The project sets up logging itself, so `LOGGING` may have any format.
+    settings["LOGGING_CONFIG"] = CONFIG_FUNCTION
+    config = editable(settings, "LOGGING")
+    if not config:
+        config.update(version=1, disable_existing_loggers=False)
+    handlers = config.setdefault("handlers", {})
+    for name in LOGGERS:
+        # Naming the logger also exempts it from `disable_existing_loggers`.
+        logger = config.setdefault("loggers", {}).setdefault(name, {})
+        if not any(_prints(handlers.get(handler, {})) for handler in _handlers_of(config, name)):
+            handlers[HANDLER] = {"class": STREAM_HANDLER}
+            logger["handlers"] = [*logger.get("handlers", ()), HANDLER]
+
+
+def _handlers_of(config: dict[str, Any], name: str) -> list[str]:
+    loggers = config["loggers"]
+    root = config.get("root") or loggers.get("") or loggers.get("root", {})
+    handlers: list[str] = []
+    for logger in (loggers[name], loggers.get("django", {}), root):
+        handlers += logger.get("handlers", ())
+        if not logger.get("propagate", True):
+            break
+    return handlers
+
+
+def _prints(handler: dict[str, Any]) -> bool:
+    # A filter may discard every record, as `RequireDebugTrue` does.
+    return handler.get("class") == STREAM_HANDLER and not handler.get("filters")

@@ -1,1 +1,1 @@
-"""The memory, processors and clocks of the machine on which this process runs."""
+"""Helpers that know nothing about replication: files, the local machine, and messages to people."""

@@ -71,6 +71,9 @@ ANOTHER = "another member"
 FOR_ONE_MACHINE = frozenset({"adopt", "clone", "recover", "set-aside", "vacuum"})
 """The commands that act on a machine's own files. Their `node` defaults to `HERE`."""
 
+UPGRADE_STEPS = "\"To upgrade\" in the changelog of 0.10 (see 'raftdjango help changelog')"
+REMOVAL_ADVICE = f"Delete it, and follow {UPGRADE_STEPS}."
+
 
 class Reader(Enum):
     """The ways in which people operate a site."""

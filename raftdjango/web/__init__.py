@@ -7,13 +7,14 @@
 * `visitors`: determines a visitor's address and scheme, and whether the visitor has left.
 * `downloads`: measures a streamed download, so that its visitor notices an interruption.
 * `gunicorn_worker`: accepts connections for a WSGI project, and replaces a process that hangs.
-* `early_rejection`: rejects a write to an overloaded page before it gets a thread.
 * `threads`: gives each of the other connections a thread.
 * `wsgi`: receives a request completely before it calls the project's WSGI application.
 * `asgi_server`: starts and supervises the processes of an ASGI project.
 * `uvicorn_worker`: accepts connections in one of those processes.
-* `asgi`: applies `visitors` and `downloads` to the project's ASGI application.
 * `asgi_gate`: makes Django's ASGI handler wait for admission.
 
-Both servers leave it to the package `admission` to decide when a view starts.
+Both servers leave it to `middleware/admission/` to decide when a view starts.
+
+Installed units name `wsgi_server`, `asgi_server` and `gunicorn_worker`, and an upgrade by hand
+keeps those units. These modules must therefore never move.
 """

@@ -5,8 +5,4 @@ A project does not name this engine. `settings/aliases.py` selects it when the a
 The alias has its own connections to the followed database's file, but shares everything else with
 that database: the raftnode's socket, the consistency levels and the waits of a request. Because its
 `ENGINE` differs, the raftnode, backups and deploys do not treat it as a database.
-
-    base.py         the database wrapper
-    replication.py  the components that differ from those of the replicated backend
-    creation.py     the alias as a test mirror
 """

@@ -51,7 +51,6 @@ large_inserts.py      sends a large insert in chunks
 
 Errors:
 
-unsupported.py        rejects statements that cannot be replicated
 size_checks.py        rejects oversized writes before they exhaust memory
 footprint.py          estimates the disk space that applying a migration takes
 space_check.py        rejects a migration that does not fit on every member's disk

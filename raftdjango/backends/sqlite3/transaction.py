@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, TypeVar
 from django.db import OperationalError
 
 from raftdjango.backends.node_client import INTERRUPTED
-from raftdjango.backends.sqlite3 import conflicts, long_readers, modes, size_checks, unsupported
+from raftdjango.backends.sqlite3 import conflicts, long_readers, modes, routing, size_checks
 from raftdjango.backends.sqlite3.capture.written_tables import tables_of_current_caller
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.transaction_state import AutocommitWrite, Phase, exclusive
@@ -190,12 +190,10 @@ class Transaction:
             local.check_writable()
             self.django.record_write_attempt(statement.sql)
         if kind is not StatementKind.READ and kind is not StatementKind.WRITE:
-            unsupported.check_replicable(statement, self.django, in_transaction=self.is_open)
+            routing.check_replicable(statement, self.django, in_transaction=self.is_open)
             # Waiting during a write would block the applier.
             may_wait = local.state is not LocalState.WRITING
-            unsupported.check_triggers_supported(
-                statement, self.executor.proposer, may_wait=may_wait
-            )
+            routing.check_triggers_supported(statement, self.executor.proposer, may_wait=may_wait)
 
     def _dispatch(self, statement: UserStatement) -> None:
         kind = statement.kind

@@ -3,7 +3,6 @@
 The broker URL is `raftdjango://`, or `raftdjango://ALIAS` to select the database.
 
 * `transport.py` implements kombu's transport interface.
-* `consumer_loop.py` delivers messages from a worker's event loop.
 * `queues.py` reads and writes queued messages, and `notices.py` does the same for broadcasts.
 * `sending.py` batches outgoing messages and retries failed writes.
 * `holder.py` runs the thread that prefetches a worker's messages and records their outcomes.
@@ -12,8 +11,6 @@ The broker URL is `raftdjango://`, or `raftdjango://ALIAS` to select the databas
 * `leases.py` detects dead workers, and `poison_check.py` detects messages that crash workers.
 * `cancelling.py` deletes revoked and cancelled tasks.
 * `command.py` implements `celery queues`.
-* `redis_client.py` reports queue lengths to apps that assume a Redis broker.
-* `foreign_options.py` finds settings that only apply to other brokers.
 """
 
 from __future__ import annotations

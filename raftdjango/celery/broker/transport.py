@@ -15,12 +15,13 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 import time
 from collections import deque
 from contextlib import ExitStack, suppress
 from functools import partial
 from queue import Empty
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 from celery import current_app
@@ -44,9 +45,7 @@ from raftdjango.celery.broker import (
     queues,
 )
 from raftdjango.celery.broker.cancelling import parse_command, parse_revocation
-from raftdjango.celery.broker.consumer_loop import ConsumerLoop
 from raftdjango.celery.broker.holder import Disposition, HeldMessage, Holder
-from raftdjango.celery.broker.redis_client import RedisClient
 from raftdjango.celery.broker.sending import batched, current_batch, write_with_retry
 from raftdjango.celery.broker.worker import (
     SHUTDOWN_TIMEOUT_S,
@@ -57,10 +56,12 @@ from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.celery.models import Notice
 from raftdjango.celery.own_reads import unchecked_outside_transaction
 from raftdjango.conf import replicated_aliases
+from raftdjango.events.sources import local_database
 from raftdjango.events.wakeups import on_table_change
+from raftdjango.formats.sql.schema import has_table
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
 RESULT_RETENTION_S = 86_400
 """How long an unread `rpc://` result is kept. This matches Celery's default `result_expires`."""
@@ -69,6 +70,8 @@ NO_ACK_POLL_INTERVAL_S = 0.02
 """Interval at which `drain_events()` polls the shared queues that have no holder."""
 SLOW_POLL_INTERVAL_S = 1.0
 """Interval at which a consumer reads notices without a wake-up, in case a read has failed."""
+
+BUSY_POLL_INTERVAL_S = 0.05
 
 
 class Message(virtual.Message):
@@ -509,3 +512,93 @@ class Transport(virtual.Transport):
         cleanup.callback(loop.remove, reader)
         worker_shutting_down.connect(on_shutdown, weak=False)
         cleanup.callback(worker_shutting_down.disconnect, on_shutdown)
+
+
+class ConsumerLoop:
+    """The callbacks that a transport registers with a worker's event loop.
+
+    Older releases of kombu do not wake the loop for a callback that a pool thread or a remote
+    control command has queued, such as a rejection. The loop therefore polls quickly while the
+    worker holds messages, and once more after each wake-up.
+    """
+
+    def __init__(self, loop: Any, channels: Sequence[Channel], wake: Callable[[], None]) -> None:
+        """`channels` is the transport's own list, and `wake` makes the loop call `deliver()`."""
+        self._loop = loop
+        self._channels = channels
+        self._wake = wake
+        self._has_notices = threading.Event()
+        self._is_poll_scheduled = False
+
+    def on_notices(self) -> None:
+        """Make the loop read the new notices. Any thread may call this."""
+        self._has_notices.set()
+        self._wake()
+
+    def deliver(self) -> None:
+        """Deliver at most one task from each channel.
+
+        With --autoscale, any message may fork a pool process, and Celery kills that process unless
+        the loop reads its startup message within four seconds.
+        """
+        self._schedule_poll()
+        if self._has_notices.is_set():
+            self._has_notices.clear()
+            # Use a timer, because the loop logs a timer's errors instead of ending.
+            self._loop.call_later(0, self.poll)
+        for channel in list(self._channels):
+            if channel.deliver():
+                self._wake()
+
+    def poll(self) -> None:
+        """Deliver all notices and no-ack messages."""
+        for channel in list(self._channels):
+            if channel.needs_polling or channel.holds_messages:
+                self._schedule_poll()
+            while channel.poll():
+                self._schedule_poll()
+
+    def _schedule_poll(self) -> None:
+        if not self._is_poll_scheduled:
+            self._is_poll_scheduled = True
+            self._loop.call_later(BUSY_POLL_INTERVAL_S, self._run_scheduled_poll)
+
+    def _run_scheduled_poll(self) -> None:
+        self._is_poll_scheduled = False
+        self.poll()
+
+
+class RedisClient:
+    """Provides the Redis commands that health checks use."""
+
+    def __init__(self, using: str) -> None:
+        self._using = using
+
+    def llen(self, name: str | bytes) -> int:
+        """Return the number of due tasks in a queue that no worker has prefetched.
+
+        As with Redis, tasks that are waiting for their ETA don't count as a backlog.
+        """
+        queue = name.decode() if isinstance(name, bytes) else name
+        try:
+            with local_database(self._using) as database:
+                if not has_table(database, queues.TABLE):
+                    return 0  # System checks run before `migrate` has created the table.
+            return queues.count_due(self._using, queue)
+        except Error as error:
+            # Callers expect an `OSError` from an unavailable broker. In a system check, any other
+            # exception would also abort the commands that repair the database.
+            raise ConnectionError(
+                f"The Celery queues in the database {self._using!r} cannot be read: {error}"
+            ) from error
+
+    def ping(self) -> bool:
+        """Return True, or raise `ConnectionError` if the queues cannot be read."""
+        self.llen("")
+        return True
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"The raftdjango:// broker does not support the Redis command {name!r}. Its client "
+            "provides only llen() and ping(). To list or cancel tasks, run: celery queues"
+        )

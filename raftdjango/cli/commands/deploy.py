@@ -12,7 +12,7 @@ from raftdjango.cli.command import Command, local_path
 from raftdjango.cli.removed import Removed
 from raftdjango.hosting.deploy.request import DeployRequest
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.utils.upgrades import REMOVAL_ADVICE
+from raftdjango.utils.advice import REMOVAL_ADVICE
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace

@@ -105,7 +105,7 @@ IDENTITY = "identity.json"
 PEERS = "peers.json"
 # Holds the new identity of a member that is rejoining after losing its log.
 SUCCESSOR_DIR = "successor"
-# Lists the clusters that a replica previously followed. See node/replica/clusters.py.
+# Lists the clusters that a replica previously followed. See node/replica/follower.py.
 FORMER_CLUSTERS = "former-clusters"
 
 # Raft log files. Replicas do not have a Raft log.
@@ -122,7 +122,7 @@ PROGRESS = "progress"
 ENTRIES_LOST = "entries-lost"
 # Stores the log index at which each committed term began.
 TERMS = "terms"
-# Counts the crashes that occurred while applying an entry. See node/raft/stuck/crashes.py.
+# Counts the crashes that occurred while applying an entry. See node/raft/stuck/rejection.py.
 APPLYING = "applying"
 # Stores the state of `raftctl reject`. See node/raft/stuck/record.py.
 REJECTIONS = "rejected.json"
@@ -173,7 +173,7 @@ UPLOADS_DIR = "given"
 UNDO_BACKUP = "before-restore-{}.sqlite3"
 # Holds the base backups that have not been archived yet.
 ARCHIVE_DIR = "archive"
-# Stores the results and times of applied entries. See node/archiving/entry_metadata.py.
+# Stores the results and times of applied entries. See node/archiving/feed.py.
 FEED = "feed.sqlite3"
 # Stores the events of the audit trail. See node/status/audit_trail/files.py.
 AUDIT_TRAIL = "audit_trail"

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from raftdjango.formats.entries import entry_pb2 as pb
-from raftdjango.formats.entries import operations, packed, reads
+from raftdjango.formats.entries import operations, packed
 from raftdjango.formats.entries.commands import (
     FORMAT_VERSION,
     STAGED_BYTES_MAX,
@@ -33,7 +33,9 @@ from raftdjango.formats.entries.commands import (
     MemberRole,
     MigrationLock,
     Operation,
+    Query,
     RaiseFormatVersion,
+    Reads,
     Reject,
     Restore,
     Stage,
@@ -46,7 +48,16 @@ from raftdjango.formats.entries.commands import (
 from raftdjango.formats.entries.errors import MalformedCommand
 from raftdjango.formats.entries.origins import Origin, encode_trailer, trailer_start
 from raftdjango.formats.entries.packed import PackedOperations, Part
-from raftdjango.formats.entries.rows import pack_row, pack_rows, unpack_row, unpack_rows
+from raftdjango.formats.entries.rows import (
+    COLUMNS_MAX,
+    DIGEST_BYTES,
+    PARAMETERS_MAX,
+    pack_row,
+    pack_rows,
+    unpack_row,
+    unpack_rows,
+)
+from raftdjango.formats.sql.determinism import is_deterministic_query
 from raftdjango.formats.sql.values import INTEGER_MAX
 
 if TYPE_CHECKING:
@@ -377,7 +388,7 @@ def _encode_without_operations(
         message.expected_digest = write_set.expected_digest
         message.fence = write_set.fence
     if write_set.reads is not None:
-        reads.encode(write_set.reads, message.reads)
+        _encode_reads(write_set.reads, message.reads)
 
 
 @lru_cache(maxsize=4096)
@@ -404,7 +415,7 @@ def _decode_write_set(message: pb.WriteSet, parts: Sequence[memoryview]) -> Writ
     message.ClearField("operations")
     read_set = None
     if message.HasField("reads"):
-        read_set = reads.decode(message.reads)
+        read_set = _decode_reads(message.reads)
         message.ClearField("reads")
     header, tables = _decode_write_set_header(message.SerializeToString())
     if parts:
@@ -545,4 +556,52 @@ def _decode_result(data: bytes) -> ApplyResult:
         tuple([unpack_row(row) for row in message.rows]),
         message.first_key,
         message.granted,
+    )
+
+
+def _encode_reads(reads: Reads, message: pb.Reads) -> None:
+    """Write `reads` into `message`."""
+    message.SetInParent()
+    message.log_index = reads.log_index
+    message.tables.extend(reads.tables)
+    for query in reads.queries:
+        message.queries.add(
+            sql=query.sql,
+            parameters=pack_row(query.parameters),
+            columns=query.columns,
+            row_count=query.row_count,
+            digest=query.digest,
+            tables=query.tables,
+        )
+
+
+def _decode_reads(message: pb.Reads) -> Reads:
+    """Return the reads in `message`, or raise `MalformedCommand`."""
+    if message.log_index > INTEGER_MAX:
+        raise MalformedCommand("The log index of the transaction's snapshot is out of range.")
+    queries = tuple([_decode_query(query) for query in message.queries])
+    return Reads(message.log_index, tuple(message.tables), queries)
+
+
+def _decode_query(message: pb.Query) -> Query:
+    if not is_deterministic_query(message.sql):
+        # Such a query could return different results on different nodes.
+        raise MalformedCommand(
+            "A serializable transaction contains a query that this release of raftdjango cannot "
+            "re-execute. The entry may have been written by a newer release. Upgrade this node."
+        )
+    if not 0 < message.columns <= COLUMNS_MAX:
+        raise MalformedCommand(f"A query has an invalid number of columns: {message.columns}.")
+    if message.row_count > INTEGER_MAX or len(message.digest) != DIGEST_BYTES:
+        raise MalformedCommand("A query has an invalid row count or result digest.")
+    tables = tuple(message.tables)
+    if not tables or "" in tables:
+        raise MalformedCommand("A query does not list the tables that it reads.")
+    return Query(
+        message.sql,
+        unpack_row(message.parameters, PARAMETERS_MAX),
+        message.columns,
+        message.row_count,
+        message.digest,
+        tables,
     )

@@ -1,7 +1,4 @@
-"""Utilities for working with SQLite's SQL syntax, values and schemas.
-
-This package is the lowest layer, so it must not import any other raftdjango package.
-"""
+"""Utilities for working with SQLite's SQL syntax, values and schemas."""
 
 from raftdjango.formats.sql.driver import check_standard_driver
 

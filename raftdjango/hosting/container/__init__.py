@@ -23,7 +23,6 @@ gate.py         gathers the facts for that decision
 keeper.py       watches the bucket, and claims it or restores from it
 bucket.py       finds out whose files the bucket contains, and takes it over
 machine.py      does all the I/O of those three modules, so that a simulation can replace it
-preview.py      tells from the platform's variables whether this container is a preview
 records.py      stores what the containers of a site tell each other
 pause.py        stops the web servers and workers of all containers during a restore
 operating.py    `raftdjango stop`, `start` and `restart` in a container, and the stop for a repair

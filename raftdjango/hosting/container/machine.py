@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sqlite3
 import subprocess
 import sys
@@ -30,7 +31,6 @@ from raftdjango.formats.data_dir.claim_files import ClaimFiles, wall_clock
 from raftdjango.formats.system_tables.schema import read_state
 from raftdjango.hosting.container import records
 from raftdjango.hosting.container.decision import Bucket
-from raftdjango.hosting.container.preview import describe_preview
 from raftdjango.hosting.container.supervisor import log
 from raftdjango.ops import archive_claim, site_locations
 from raftdjango.ops.health.container import run_directory
@@ -50,6 +50,27 @@ if TYPE_CHECKING:
 
 STATUS_TIMEOUT_S = 3.0
 RESTORE = ["restore", "latest", "--local", "--hold-tasks", "--yes", "--if-empty"]
+
+ENVIRONMENT_VARIABLE = "RAFTDJANGO_ENVIRONMENT"
+"""Names the environment that owns the bucket. A preview would inherit a mere on/off switch."""
+PRODUCTION_NAMES = ("production", "prod", "main", "master", "live")
+ENVIRONMENT_NAMES = (
+    "RAILWAY_ENVIRONMENT_NAME",
+    "RAILWAY_ENVIRONMENT",  # Railway's earlier name for the same variable.
+    "KAMAL_DESTINATION",
+    "PLATFORM_ENVIRONMENT_TYPE",  # Upsun
+)
+"""The variables in which a platform names every environment, including production."""
+PREVIEW_SIGNS = {
+    "IS_PULL_REQUEST": r"^true$",  # Render
+    "COOLIFY_BRANCH": r"^(pull|merge-requests)/\d+/head$",
+    "COOLIFY_CONTAINER_NAME": r"-pr-\d+$",
+    "DOKPLOY_DEPLOY_URL": r"^(https?://)?preview-",
+    "FLY_APP_NAME": r"(^|-)pr-\d+(-|$)",  # The names that Fly's action for review apps uses.
+    "HEROKU_PR_NUMBER": r"^\d+$",
+    "PULLPREVIEW_URL": r".",
+}
+"""The variables whose values have these forms only in the preview of a pull request."""
 
 
 class Machine:
@@ -170,3 +191,26 @@ class Machine:
             return Bucket(**json.loads(self._bucket_file.read_bytes()))
         except FileNotFoundError:
             return None
+
+
+def describe_preview(environment: Mapping[str, str]) -> str | None:
+    """Return complete sentences that say why this is a preview, or None if it is not one.
+
+    A preview inherits production's domain and bucket, so the bucket cannot tell the two apart. The
+    rule errs toward "preview": a real site that is mistaken for one only waits for the operator to
+    restore it, whereas a preview that is mistaken for the real site takes over its bucket.
+    """
+    # Coolify leaves quotes around some of its values.
+    values = {name: value.strip("\"' ") for name, value in environment.items()}
+    for variable, pattern in PREVIEW_SIGNS.items():
+        if re.search(pattern, values.get(variable, ""), re.IGNORECASE):
+            return f"This container is a preview, because {variable} is {values[variable]!r}."
+    variable = next(filter(values.get, ENVIRONMENT_NAMES), "")
+    name = values.get(variable)
+    owner = values.get(ENVIRONMENT_VARIABLE)
+    if not name or name.lower() in ([owner.lower()] if owner else PRODUCTION_NAMES):
+        return None
+    return (
+        f"This container is taken for a preview, because {variable} is {name!r}. If the bucket "
+        f"belongs to this environment, set {ENVIRONMENT_VARIABLE} to that name."
+    )

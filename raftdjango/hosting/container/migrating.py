@@ -37,7 +37,7 @@ from raftdjango.hosting.container.supervisor import log
 from raftdjango.hosting.container.volume import ownership_file
 from raftdjango.hosting.cutover import migrating as cutover
 from raftdjango.hosting.cutover import records as cutover_records
-from raftdjango.hosting.deploy.gap_text import describe_gaps
+from raftdjango.hosting.deploy.migration_plan import describe_gaps
 from raftdjango.hosting.deploy.plan_text import describe_steps, warn_about_change_tasks
 from raftdjango.hosting.deploy.remote.cutover_command import Fit
 from raftdjango.integration.migration_analysis import pending

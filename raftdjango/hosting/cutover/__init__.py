@@ -3,7 +3,6 @@
 `hosting/deploy/cutover.py` describes a cutover as a whole.
 
 loading.py         proves that a release's code loads, and loads its migrations in advance
-migrating.py       migrates, and decides which code fits afterwards
+migrating.py       records a restore point, migrates, and decides which code fits afterwards
 records.py         stores the cutovers and the retired releases in the databases
-restore_points.py  makes sure that the data from before the migration can be restored
 """

@@ -22,19 +22,41 @@ from django.db import connections
 from django.db.migrations.recorder import MigrationRecorder
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.conf import RELEASE_VARIABLE, backed_up_aliases, main_alias, replicated_aliases
+from raftdjango.conf import (
+    RELEASE_VARIABLE,
+    backed_up_aliases,
+    database_path,
+    get_settings,
+    group_of,
+    main_alias,
+    replicated_aliases,
+)
 from raftdjango.exceptions import ReplicationError
-from raftdjango.hosting.cutover import records, restore_points
+from raftdjango.formats.data_dir.undo_backups import new_undo_backup, undo_backups
+from raftdjango.hosting.cutover import records
 from raftdjango.hosting.deploy.remote.cutover_command import Fit
 from raftdjango.integration.migration_lease import migration_lock
+from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.audit_trail import has_failed_rehearsal
+from raftdjango.ops.health.status import get_status
+from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
+from raftdjango.utils.files import durable
+from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
     from contextlib import AbstractContextManager
+    from pathlib import Path
 
-    from raftdjango.hosting.deploy.remote.cutover_command import CutoverJob, CutoverResult
+    from raftdjango.hosting.deploy.remote.cutover_command import (
+        CutoverJob,
+        CutoverRestorePoint,
+        CutoverResult,
+    )
     from raftdjango.integration.migration_analysis.reports import Step
+
+STATUS_TIMEOUT_S = 10.0
 
 
 def reverse(job: CutoverJob) -> None:
@@ -58,7 +80,7 @@ def migrate(job: CutoverJob, on_retired: Callable[[], object] | None = None) -> 
     # After a failure, an older backup may be the only one from before the first attempt.
     if result["fit"] == Fit.NEW:
         for alias in result["restore_points"]:
-            restore_points.prune(alias)
+            prune_restore_points(alias)
     return result
 
 
@@ -89,7 +111,7 @@ def catch_up(aliases: Iterable[str]) -> None:
                 replication.refresh()
                 break
             except ReplicationError:
-                status = replication.client.status(timeout_s=restore_points.STATUS_TIMEOUT_S)
+                status = replication.client.status(timeout_s=STATUS_TIMEOUT_S)
                 if status.get("applied_index") == applied_index and not status.get("long_entry"):
                     raise
                 applied_index = status.get("applied_index")
@@ -146,7 +168,7 @@ def _run(
         if alias in migrated and alias not in result["restore_points"]:
             # This stops the new code if the operator later restores the unmigrated data.
             records.retire([alias], [job["release"]], cutover=job["id"])
-            result["restore_points"][alias] = restore_points.record(alias)
+            result["restore_points"][alias] = record_restore_point(alias)
     records.write_result(job["id"], result)
     with _writing_as(job["id"]):
         records.retire(_aliases(job), job["retired"], cutover=job["id"])
@@ -187,3 +209,33 @@ def _applied_migrations(alias: str) -> set[tuple[str, str]]:
     if alias in replicated_aliases():
         replication_of(connections[alias]).refresh()
     return set(MigrationRecorder(connections[alias]).applied_migrations())
+
+
+def record_restore_point(alias: str) -> CutoverRestorePoint:
+    """Return a log index if the archive covers the database, and otherwise make a backup.
+
+    A backup is stored as an undo backup, so that `raftdjango restore --undo` can restore it.
+    """
+    index = replication_of(connections[alias]).refresh()
+    if _is_archived(alias):
+        return {"node": None, "source": f"--as-of={index}"}
+    path = new_undo_backup(_directory(alias))
+    back_up(database_path(alias), path, no_progress)
+    return {"node": get_settings().node_id, "source": str(path)}
+
+
+def prune_restore_points(alias: str) -> None:
+    """Delete this machine's older undo backups of a database."""
+    for path in sorted(undo_backups(_directory(alias)))[:-UNDO_BACKUPS_MAX]:
+        durable.remove(path)
+
+
+def _is_archived(alias: str) -> bool:
+    archive = get_status(alias, timeout_s=STATUS_TIMEOUT_S).get("archive")
+    if not archive or archive["error"] or archive["problem"] or has_failed_rehearsal(alias):
+        return False
+    return archive["complete_since"] is not None
+
+
+def _directory(alias: str) -> Path:
+    return get_settings().group_dir(group_of(alias))

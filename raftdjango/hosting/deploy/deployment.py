@@ -14,8 +14,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango import __version__
 from raftdjango.conf import SERVICE_VARIABLE
 from raftdjango.hosting.deploy import (
-    alerting,
-    capacity,
     cutover,
     dependencies,
     domains,
@@ -108,7 +106,7 @@ class _Deployment:
     _code_digest: str
     _machines: list[Machine]
     _states: dict[str, MachineState]
-    _mail_probe: alerting.MailProbe
+    _mail_probe: preflight.MailProbe
     _user_id: int
     _shared: Environment
     _release_by_node: dict[str, Release]
@@ -206,11 +204,11 @@ class _Deployment:
             machines = self._machines = self._connect()
             states = self._states = self._survey()
             # A rollback may be urgent.
-            self._mail_probe = alerting.MailProbe([] if self._request.release else machines)
+            self._mail_probe = preflight.MailProbe([] if self._request.release else machines)
             new_machines = [item for item in machines if not states[item.node]["has_raftnode"]]
             on_each(new_machines, live_data.check_site_name)
             self._check_network()
-            capacity.warn_if_too_small(self._config, machines, self._console)
+            preflight.warn_if_too_small(self._config, machines, self._console)
         self._user_id = preflight.choose_user_id(self._config.name, states.values())
 
     def _connect(self) -> list[Machine]:
@@ -521,7 +519,7 @@ class _Deployment:
         )
         if len(self._config.nodes) == 1:
             # The status that precedes this message has recommended more machines.
-            alerting.recommend_heartbeat(self._shared.variables, self._console)
+            preflight.recommend_heartbeat(self._shared.variables, self._console)
 
     def _describe_address(self) -> str:
         config = self._config

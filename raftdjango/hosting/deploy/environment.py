@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.conf import ENVIRONMENT_VARIABLE
 
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
-from raftdjango.hosting.deploy import dotenv_files
 from raftdjango.hosting.deploy.config import SECRET_VARIABLE
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.text.systemd_quoting import format_assignment
@@ -46,6 +45,25 @@ ENV_FILE_LINE = re.compile(
 )
 """Matches a line that is empty, a comment, or an assignment whose meaning is beyond doubt."""
 
+DOTENV_LINE = re.compile(
+    r"""
+    [ \t]*
+    (?:
+        (?:export[ \t]+)? (?P<name>[A-Za-z_][A-Za-z0-9_]*) [ \t]* =
+        (?:
+            [ \t]* "(?P<escaped>(?:[^"\\]|\\.)*)"
+            | [ \t]* '(?P<quoted>[^']*)'
+            | (?![^\S\n]*["']) (?P<plain>[^\n]*)
+        )
+    )?
+    [ \t]* (?:\#[^\n]*)? (?:\n|\Z)
+    """,
+    re.VERBOSE,
+)
+DOTENV_REFERENCE = re.compile(r"\$\{[^}]*\}")
+SHELL_ESCAPE = re.compile(r'\\(["\\`$])')
+DOTENV_ESCAPE = re.compile(r"\\['abfnrtv]")
+
 
 class Environment(NamedTuple):
     """The variables that are the same on all machines."""
@@ -71,7 +89,7 @@ def parse_env_file(text: str, path: str) -> dict[str, str]:
                 f'Line {line_number} of {path} is not of the form NAME="value". Correct that line.'
             )
         if match["escaped"] is not None:
-            variables[match["name"]] = dotenv_files.SHELL_ESCAPE.sub(r"\1", match["escaped"])
+            variables[match["name"]] = SHELL_ESCAPE.sub(r"\1", match["escaped"])
         elif match["name"]:
             variables[match["name"]] = match["quoted"] or match["plain"] or ""
         position = match.end()
@@ -84,7 +102,7 @@ def read_saved(path: str | None, removed: Collection[str]) -> dict[str, str]:
         return {}
     text = read_text(Path(path))
     ignored = {*PUBLIC_VARIABLES, *removed}
-    variables = dotenv_files.parse(text, path, is_from_machine=text.startswith(HEADER))
+    variables = parse_dotenv(text, path, is_from_machine=text.startswith(HEADER))
     return {name: value for name, value in variables.items() if name not in ignored}
 
 
@@ -198,3 +216,52 @@ def merge(
     for name in generated:
         variables[name] = secrets.token_urlsafe(48)
     return Environment(dict(sorted(variables.items())), generated)
+
+
+def parse_dotenv(text: str, path: str, *, is_from_machine: bool = False) -> dict[str, str]:
+    """Return the variables in a file's text. Only systemd has read a machine's file.
+
+    Values are quoted as in the machines' files, so that saved secrets are restored exactly. A value
+    that shells and dotenv libraries read differently is an error. No message includes a value.
+
+    python-dotenv cannot be a dependency, because it hides the module of django-dotenv, which a
+    project's manage.py may import. It also keeps the backslash with which a saved secret escapes
+    `$`.
+    """
+    variables = {}
+    position = 0
+    while position < len(text):
+        match = DOTENV_LINE.match(text, position)
+        if match is None or "\0" in match[0]:
+            line_number = text.count("\n", 0, position) + 1
+            raise OperationAborted(
+                f'Line {line_number} of {path} is not of the form NAME="value". Correct that line.'
+            )
+        position = match.end()
+        if name := match["name"]:
+            variables[name] = _value(match)
+            if not is_from_machine:
+                _reject_ambiguous_value(match, f"{name} in {path}")
+    return variables
+
+
+def _value(match: re.Match[str]) -> str:
+    if match["escaped"] is not None:
+        return SHELL_ESCAPE.sub(r"\1", match["escaped"])
+    if match["quoted"] is not None:
+        return match["quoted"]
+    return re.sub(r"\s#.*", "", match["plain"]).strip()
+
+
+def _reject_ambiguous_value(match: re.Match[str], subject: str) -> None:
+    unescaped = SHELL_ESCAPE.sub(" ", match["escaped"] or "")
+    if DOTENV_REFERENCE.search(unescaped or _value(match)):
+        raise OperationAborted(
+            f"{subject} contains ${{...}}, which the deploy does not expand. If you meant another "
+            "variable, write out its value. Otherwise, use double quotes, and write $ as \\$."
+        )
+    if DOTENV_ESCAPE.search(unescaped) or "\\\\" in (match["quoted"] or ""):
+        raise OperationAborted(
+            f"{subject} contains a backslash that may or may not be an escape. Put the value in "
+            "double quotes. Write a backslash as \\\\, and start a new line instead of writing \\n."
+        )

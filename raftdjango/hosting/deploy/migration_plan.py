@@ -11,9 +11,7 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.deploy import extra_migrations
 from raftdjango.hosting.deploy.console import on_each
-from raftdjango.hosting.deploy.gap_text import describe_gaps
 from raftdjango.hosting.deploy.plan_text import describe_steps, warn_about_change_tasks
 from raftdjango.hosting.deploy.release_analysis import Releases
 from raftdjango.hosting.deploy.remote import analysis
@@ -29,18 +27,27 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.utils.manual import help_command
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.integration.migration_analysis.reports import (
+        Catalog,
         ExtraReport,
         Gap,
         Key,
         Keys,
+        PendingReport,
         Reversal,
         Step,
     )
+
+_PROBLEMS = {
+    "missing": "The code needs {labels}, which {verb} be missing after the deploy.",
+    "null": "The code allows NULL in {labels}, which the database {verb} reject after the deploy.",
+    "omitted": "The code has no value for {labels}, which the database {verb} still require in "
+    "every new row.",
+}
 
 
 @dataclass
@@ -105,7 +112,7 @@ class _Planner:
 
     def run(self) -> MigrationPlan:
         plan = self._plan
-        if extra_migrations.find_extra(self._target, []):
+        if find_extra(self._target, []):
             self._plan_extra_migrations()
         self._add_forward_steps()
         if plan.reversal_problem:
@@ -120,10 +127,10 @@ class _Planner:
 
     def _plan_extra_migrations(self) -> None:
         catalogs = self._releases.catalogs(self._plan.warnings.append)
-        extra = extra_migrations.find_extra(self._target, catalogs.values())
+        extra = find_extra(self._target, catalogs.values())
         for alias, keys in extra.items():
             self._kept[alias] = keys & to_set(self._kept_earlier.get(alias, []))
-        for release_id, known in extra_migrations.assign(extra, catalogs):
+        for release_id, known in assign_to_releases(extra, catalogs):
             if any(to_set(known[alias]) - self._kept[alias] for alias in known):
                 self._add_report(release_id, self._analyze_extra(release_id, known))
         for alias, unknown in extra.items():
@@ -188,7 +195,7 @@ class _Planner:
         return f"{message} No column is missing, so you can also add --keep-migrations."
 
     def _note_unknown(self, alias: str, unknown: set[Key]) -> None:
-        latest = extra_migrations.latest_of(unknown, self._target, alias) - self._kept[alias]
+        latest = latest_of(unknown, self._target, alias) - self._kept[alias]
         if self._keep_migrations:
             self._kept[alias] |= latest
         elif latest:
@@ -217,7 +224,7 @@ class _Planner:
         if not kept:
             return None
         newly_kept = kept - to_set(self._kept_earlier.get(step["alias"], []))
-        if newly_kept or extra_migrations.latest_of(kept, self._target, step["alias"]):
+        if newly_kept or latest_of(kept, self._target, step["alias"]):
             return (
                 "If the migration rebuilds a table, it drops any columns that were added by "
                 f"{format_keys(kept)}."
@@ -253,3 +260,106 @@ def _is_closed_by(report: ExtraReport, gap: Gap) -> bool:
 
 def _names(report: ExtraReport) -> str:
     return format_keys((step["app"], step["name"]) for step in report["steps"])
+
+
+def find_extra(target: PendingReport, catalogs: Iterable[Catalog]) -> dict[str, set[Key]]:
+    """Return the extra migrations of each database that has any.
+
+    Not every unknown row in `django_migrations` is such an extra migration. Squashing leaves rows
+    for both the squashed migration and the migrations that it replaces, and the code needs only one
+    of the two. Any retained release can supply that relationship, even if the code no longer states
+    it.
+    """
+    squashes = [item for catalog in (target["catalog"], *catalogs) for item in catalog["squashes"]]
+    ignored = _with_replaced(target["catalog"]["files"], squashes)
+    ignored |= to_set(key for key, _ in squashes)
+    return {
+        alias: extra
+        for alias, database in target["databases"].items()
+        if (extra := to_set(database["applied"]) - ignored)
+    }
+
+
+def _with_replaced(files: Keys, squashes: list[tuple[list[str], Keys]]) -> set[Key]:
+    keys = to_set(files)
+    while True:
+        replaced = [to_set(old) for (app, name), old in squashes if (app, name) in keys]
+        if all(old <= keys for old in replaced):
+            return keys
+        keys.update(*replaced)
+
+
+def assign_to_releases(
+    extra: dict[str, set[Key]], catalogs: Mapping[str, Catalog]
+) -> Iterator[tuple[str, dict[str, Keys]]]:
+    """Yield releases with the extra migrations for each to analyze, and remove those from `extra`.
+
+    The release that has the most of them comes first. Usually, it has all of them.
+    """
+
+    def rank(name: str) -> tuple[int, int]:
+        keys = [key for keys in _known_to(catalogs[name], extra).values() for key in keys]
+        return len(keys), len(to_set(keys) & to_set(catalogs[name]["files"]))
+
+    for _ in catalogs:
+        name = max(catalogs, key=rank)
+        known = _known_to(catalogs[name], extra)
+        if not known:
+            return
+        for alias, keys in known.items():
+            extra[alias] -= to_set(keys)
+        yield name, known
+
+
+def _known_to(catalog: Catalog, extra: Mapping[str, set[Key]]) -> dict[str, Keys]:
+    known = _with_replaced(catalog["files"], catalog["squashes"])
+    return {
+        alias: to_json(keys & known)
+        for alias, keys in extra.items()
+        if alias in catalog["aliases"] and keys & known
+    }
+
+
+def latest_of(unknown: set[Key], target: PendingReport, alias: str) -> set[Key]:
+    """Return the unknown migrations that were applied after all that the code has for their app.
+
+    The others were most likely deleted on purpose, with their app or after they were squashed.
+    """
+    files = to_set(target["catalog"]["files"])
+    apps = {app for app, _ in files}
+    latest = set()
+    for app, name in reversed(target["databases"][alias]["applied"]):
+        if (app, name) in files:
+            apps.discard(app)
+        elif app in apps and (app, name) in unknown:
+            latest.add((app, name))
+    return latest
+
+
+def describe_gaps(gaps: list[Gap], verb: str) -> str:
+    """Return a message about the gaps. `verb` is "would" or "may"."""
+    sentences = [
+        template.format(labels=labels, verb=verb)
+        for kind, template in _PROBLEMS.items()
+        if (labels := abbreviate(gap["label"] for gap in gaps if gap["kind"] == kind))
+    ]
+    return " ".join([*sentences, _advice(gaps)])
+
+
+def _advice(gaps: list[Gap]) -> str:
+    if apps := sorted({gap["app"] for gap in gaps if not gap["has_migration"]}):
+        return (
+            f"Run 'manage.py makemigrations {' '.join(apps)}', and add the migration files to Git."
+        )
+    if any(gap["is_separated"] for gap in gaps):
+        return (
+            "A new migration changes the models and the tables separately, for example with "
+            "SeparateDatabaseAndState. Make the same change to both. To keep the column of a "
+            "removed field, precede the removal with an AlterField that adds a db_default or "
+            "null=True."
+        )
+    return (
+        "The database does not match the code's applied migrations. If you have edited or deleted "
+        "a migration after deploying it, restore its file, and then run 'manage.py "
+        "makemigrations'. Otherwise, correct the table in a migration with RunSQL."
+    )

@@ -4,30 +4,56 @@ from __future__ import annotations
 
 import secrets
 import zlib
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from django.apps import apps
+from django.conf import settings
+
 from raftcore.quorum import majority
-from raftdjango.conf import NODE_ID_VARIABLE
+from raftdjango.conf import HEARTBEAT_VARIABLE, NODE_ID_VARIABLE, replicated_aliases
 from raftdjango.hosting.deploy import cluster, old_versions, ssh, staging
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.machine import Machine
-from raftdjango.hosting.deploy.remote import raftnode, releases, server, survey
+from raftdjango.hosting.deploy.remote import mail_server, raftnode, releases, server, survey
+from raftdjango.hosting.deploy.remote.resources import measure_resources
+from raftdjango.integration.checks.email_settings import SMTP_BACKEND, find_routes
+from raftdjango.integration.checks.lenient_settings import database_name_setting
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.utils.advice import COMPUTER
+from raftdjango.utils.files.space import bytes_to_keep_free
+from raftdjango.utils.manual import help_command
+from raftdjango.utils.sizing import AUTO, MachineSize
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
     from contextlib import ExitStack
 
     from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.remote.records import Release
+    from raftdjango.hosting.deploy.remote.resources import Resources
     from raftdjango.hosting.deploy.remote.survey import MachineState
     from raftdjango.hosting.deploy.request import DeployRequest
 
 USER_IDS = range(500, 900)
 """The part of Debian's range for system users that its packages are least likely to reach."""
+
+DEFAULT_MAIL_SERVER = ("localhost", 25)
+"""A system check warns about this server. It may also stand in for a variable that only the
+machines have."""
+
+MIB = 2**20
+# The following estimates are in MiB, and are based on cookiecutter-django. A project may need less,
+# and a deploy may be urgent, so a shortage never stops the deploy.
+BASE_MEMORY = 350
+"""The operating system, the proxy and the commands that a deploy runs."""
+SERVICE_MEMORY = 75
+FORKED_PROCESS_MEMORY = 35
+RELEASE_SPACE = 1024
+"""A new release with its packages and, in the first deploy, Python and Caddy."""
 
 
 def connect(
@@ -232,3 +258,106 @@ def choose_user_id(name: str, states: Iterable[MachineState]) -> int:
 def is_first_start(machines: Sequence[Machine]) -> bool:
     """Return whether no release has served yet, which is also true after a failed deploy."""
     return not any(on_each(machines, lambda machine: machine.call(releases.history)).values())
+
+
+class MailProbe:
+    """Tries the mail server from each machine, while the deploy does other work."""
+
+    def __init__(self, machines: Sequence[Machine]) -> None:
+        self._machines = machines
+        self._server = _find_mail_server()
+        if server := self._server:
+            on_each(machines, lambda machine: machine.call(mail_server.start_mail_probe, *server))
+
+    def warn_if_unreachable(self, console: Console) -> None:
+        """Wait for the results, and name the machines that cannot send alerts."""
+        if self._server is None:
+            return
+        host, port = self._server
+        test_command = COMPUTER.command("alerts", "--test")
+        errors = on_each(self._machines, lambda item: item.call(mail_server.finish_mail_probe))
+        for error in dict.fromkeys(filter(None, errors.values())):
+            nodes = ", ".join(node for node in errors if errors[node] == error)
+            console.warn(
+                f"{nodes}: No alerts can be sent from here, because the mail server {host} cannot "
+                f"be reached on port {port} ({error}). Many hosting providers block ports 25, 465 "
+                "and 587. Ask yours to open the port, or use another port of your mail service, "
+                f"such as 2525. Then deploy, and run '{test_command}'."
+            )
+
+
+def _find_mail_server() -> tuple[str, int] | None:
+    """Return the SMTP server that alerts depend on, according to this computer's settings."""
+    routes = find_routes() if settings.ADMINS else []
+    if not routes or routes[0].backend != SMTP_BACKEND:
+        return None
+    try:
+        backend = routes[0].connect()  # This only creates the object.
+        server = (str(backend.host), int(backend.port))
+    except Exception:  # The settings may be incomplete without the machines' variables.
+        return None
+    return server if server[0] and server != DEFAULT_MAIL_SERVER else None
+
+
+def recommend_heartbeat(variables: Mapping[str, str], console: Console) -> None:
+    """Tell the operator of a single machine how to learn of its failure."""
+    if not variables.get(HEARTBEAT_VARIABLE):
+        console.say(
+            "A single machine cannot alert you while it is down. Create a check at a heartbeat "
+            f"service such as Healthchecks.io, export its URL as {HEARTBEAT_VARIABLE}, and run "
+            f"'{COMPUTER.command('deploy', '--env', HEARTBEAT_VARIABLE)}'. For details, run "
+            f"'{help_command('guides/monitoring')}'."
+        )
+
+
+def warn_if_too_small(config: Config, machines: Sequence[Machine], console: Console) -> None:
+    """Display a warning for each shortage on each machine."""
+    databases = [database_name_setting(alias) for alias in replicated_aliases()]
+    measured = on_each(machines, lambda machine: machine.call(measure_resources, databases))
+    for node, resources in measured.items():
+        for shortage in find_shortages(config, resources):
+            console.warn(f"{node}: {shortage}")
+
+
+def find_shortages(config: Config, resources: Resources) -> Iterator[str]:
+    """Yield a message for each resource of which a machine has too little."""
+    size = MachineSize(resources["memory_bytes"], resources["cores"])
+    memory = size.memory_bytes // MIB
+    if memory < (needed := _needed_memory(config, size)):
+        advice = "Use a larger machine."
+        smallest = replace(config, workers=1, celery_concurrency=1)
+        if not config.web and memory >= _needed_memory(smallest, size):
+            advice += " Alternatively, lower DEPLOY['WORKERS'] and DEPLOY['CELERY_CONCURRENCY']."
+        yield (
+            f"This machine has {memory:,} MiB of memory, but the site needs about {needed:,} MiB "
+            f"during a deploy. Linux may kill some of its processes. {advice}"
+        )
+    for disk in resources["disks"]:
+        needed = bytes_to_keep_free(disk["largest_database_bytes"]) // MIB
+        if disk["has_releases"]:
+            needed += RELEASE_SPACE
+        if (free := disk["free_bytes"] // MIB) < needed:
+            yield (
+                f"The disk that contains {disk['path']} has {free:,} MiB free, but deploys, "
+                f"backups and restores need about {needed:,} MiB. Free some space, or enlarge the "
+                "disk."
+            )
+
+
+def _needed_memory(config: Config, size: MachineSize) -> int:
+    services = ["raftnode", "web", "alerts", *config.processes]
+    workers = config.workers
+    forked = size.web_workers(config.max_auto_workers) if workers == AUTO else int(workers)
+    if config.celery or getattr(settings, "CELERY_BROKER_URL", ""):
+        services.append("celery")
+        forked += _task_processes(config, size)
+        if apps.is_installed("raftdjango.celery"):
+            services.append("beat")
+    return BASE_MEMORY + SERVICE_MEMORY * len(services) + FORKED_PROCESS_MEMORY * forked
+
+
+def _task_processes(config: Config, size: MachineSize) -> int:
+    for count in (config.celery_concurrency, getattr(settings, "CELERY_WORKER_CONCURRENCY", None)):
+        if isinstance(count, int) and count:
+            return count
+    return size.task_processes(config.max_auto_workers)

@@ -14,17 +14,11 @@ after the application processes of all machines.
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.deploy import (
-    background,
-    cluster,
-    cutover,
-    migration_plan,
-    strategy,
-    switching,
-)
+from raftdjango.hosting.deploy import cluster, cutover, migration_plan, strategy, switching
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import (
     acme,
@@ -38,6 +32,7 @@ from raftdjango.hosting.deploy.remote import (
     releases,
     static,
     trial,
+    workers,
 )
 from raftdjango.hosting.deploy.rollout_context import OUTAGE_ADVICE, RolloutContext, wait_until
 from raftdjango.ops.errors import OperationAborted
@@ -53,6 +48,13 @@ if TYPE_CHECKING:
 NEW_DATABASE_TIMEOUT_S = 60
 ARCHIVE_SCAN_TIMEOUT_S = 120
 """The time that a new cluster gets to notice that its archive has the data of an earlier site."""
+
+POLL_INTERVAL_S = 0.25
+TAKEOVER_TIMEOUT_S = 20
+"""Much longer than the lease of a scheduler that has died."""
+
+Statuses = dict[str, dict[str, str]]
+"""The status texts of Celery's units, by node and unit."""
 
 
 def check_has_safe_order(changes: Collection[DataChanges], skipped_nodes: Sequence[str]) -> None:
@@ -318,7 +320,7 @@ class Rollout(RolloutContext):
 
         try:
             on_each(self.machines, check)
-            background.verify_celery(self.machines)
+            verify_celery(self.machines)
         except OperationAborted:
             # The log of a crash explains more than its symptoms.
             switching.check_for_crashes([item for item in self.machines if item.is_connected])
@@ -333,3 +335,37 @@ class Rollout(RolloutContext):
                 f"{node} is a member of the cluster, but it is not in NODES and was not deployed "
                 f"to. To remove it, run '{command}'."
             )
+
+
+def verify_celery(machines: Sequence[Machine]) -> None:
+    """Raise `OperationAborted` unless all workers take tasks and a scheduler is active.
+
+    A scheduler that started on standby has not yet shown that it can load the schedule. If all
+    schedulers remain on standby, the active one runs elsewhere, for example on a skipped machine.
+    """
+    site = machines[0].site
+    started_at = time.monotonic()
+    while True:
+        statuses = on_each(machines, lambda machine: machine.call(workers.get_statuses))
+        elapsed_s = time.monotonic() - started_at
+        if problems := _describe_problems(statuses):
+            if elapsed_s > site.timeout_s:
+                raise OperationAborted("\n".join(problems))
+        elif not _are_all_on_standby(statuses, site.beat_unit) or elapsed_s > TAKEOVER_TIMEOUT_S:
+            return
+        time.sleep(POLL_INTERVAL_S)
+
+
+def _are_all_on_standby(statuses: Statuses, beat_unit: str) -> bool:
+    texts = [units[beat_unit] for units in statuses.values() if beat_unit in units]
+    return bool(texts) and workers.ACTIVE not in texts
+
+
+def _describe_problems(statuses: Statuses) -> list[str]:
+    return [
+        f"{node}: The release is running, but {unit} is not working ({problem.rstrip('.')}). To "
+        f"find out why, {COMPUTER.instruction('logs', node=node)}."
+        for node, units in statuses.items()
+        for unit, status in units.items()
+        if (problem := workers.problem_in(status))
+    ]

@@ -6,7 +6,5 @@ missed restart leaves old code in service. So whatever the raftnode may use coun
 
 inputs.py    collects the inputs; start reading here
 settings.py  selects the settings that count, and describes their values
-hooks.py     finds the objects through which the raftnode can call the project
-libraries.py  finds the settings that the libraries among those objects may read
 sources.py   finds the project's files that those objects depend on
 """

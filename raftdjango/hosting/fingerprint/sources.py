@@ -14,8 +14,6 @@ from pathlib import Path
 from types import FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.fingerprint import libraries
-
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
@@ -31,6 +29,11 @@ SQL_EXTENSION = re.compile(
 IMPORTED_PACKAGE = re.compile(rb"^ *(?:from|import) (\w+)", re.MULTILINE)
 UNRELATED_STATEMENT = re.compile(r"[A-Z][A-Z0-9_]*\b|configure(_production)?\(")
 """A statement that only computes settings, whose values are compared instead."""
+
+KNOWN_PACKAGES = {"django", "raftdjango", "raftcore", "__main__", *sys.stdlib_module_names}
+"""Packages that read only Django's own settings and `RAFTDJANGO`."""
+FIRST_WORD = re.compile(rb"""[."']([A-Z][A-Z0-9]+)(?![a-z])""")
+"""The start of a setting's name. Libraries often compute the rest, as in `"ACCOUNT_" + name`."""
 
 
 class Sources:
@@ -92,11 +95,11 @@ class Sources:
         packages = set(self._packages)
         for path in self._code:
             source = path.read_bytes()
-            prefixes |= libraries.prefixes_in(source)
+            prefixes |= setting_prefixes_in(source)
             packages.update(name.decode() for name in IMPORTED_PACKAGE.findall(source))
         for package in packages:
             if not self._locations_of(package):
-                prefixes |= libraries.prefixes_of(package)
+                prefixes |= setting_prefixes_of(package)
         return prefixes
 
     def add_sql_extensions(self) -> None:
@@ -235,3 +238,27 @@ def _unwrap(value: object) -> type | FunctionType:
     # Decorators such as `functools.cache` return an object instead of a function.
     wrapped = getattr(value, "__dict__", {}).get("__wrapped__")
     return _unwrap(wrapped) if wrapped else type(value)
+
+
+def setting_prefixes_in(source: bytes) -> set[str]:
+    """Return the first word of each setting that a module may read."""
+    if b"setting" not in source:
+        return set()
+    return {word.decode() for word in FIRST_WORD.findall(source)}
+
+
+@cache
+def setting_prefixes_of(package: str) -> set[str]:
+    """Return the first word of each setting that a top-level package may read."""
+    if package in KNOWN_PACKAGES or not package.isidentifier():
+        return set()
+    try:
+        spec = find_spec(package)
+    except ValueError:  # The module was created at run time.
+        return set()
+    if spec is None:
+        return set()
+    paths = [Path(spec.origin)] if spec.origin else []
+    for directory in spec.submodule_search_locations or ():
+        paths += Path(directory).rglob("*.py")
+    return {prefix for path in paths for prefix in setting_prefixes_in(path.read_bytes())}

@@ -6,7 +6,6 @@ routing.py       chooses the web server that gets a request, and answers health 
 cutover.py       holds requests during a cutover, and shows the maintenance page
 headers.py       decides which forwarded headers are trusted
 static_files.py  serves the static files
-certificates.py  obtains the certificates, and forwards ACME challenges
 logs.py          writes the access log, and keeps credentials out of all logs
 handlers.py      builds the elements of Caddy's JSON format
 

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import sys
 from contextlib import ExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.conf import settings
+from django.utils import timezone
 
 from raftdjango.conf import (
     DRAIN_DIR_VARIABLE,
@@ -16,12 +19,8 @@ from raftdjango.conf import (
 )
 from raftdjango.hosting.deploy.remote.site import QUEUE_WORKER_COMMENT, ownership_line
 from raftdjango.hosting.systemd import proxy_units
-from raftdjango.hosting.systemd.backup_and_alerts import (
-    process_directives,
-    render_backup_and_alert_units,
-)
 from raftdjango.hosting.systemd.celery_needs import is_worker_command
-from raftdjango.hosting.systemd.job_units import render_job_units, search_path_directive
+from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.systemd_quoting import (
     escape_line_value,
@@ -33,8 +32,6 @@ from raftdjango.settings import queue_workers
 from raftdjango.utils.files import durable
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from raftdjango.hosting.systemd.project import Project
 
 UNIT_TEMPLATE = """\
@@ -103,6 +100,94 @@ DRAIN_SCRIPT = (
 """A shell script whose arguments are the drain directory and the drain time."""
 STOP_MARGIN_S = 10
 """Time that systemd allows the web server beyond its drain time or its request timeout."""
+
+SERVICE_TEMPLATE = """\
+[Unit]
+Description=Job {job} for {name}
+After={name}-raftnode.service
+
+[Service]
+Type=exec
+ExecStart={command}
+SyslogIdentifier={name}-job-{job}
+# Try again if the run could not be claimed, for example because the cluster is still starting.
+# A run that has been claimed is never repeated.
+RestartForceExitStatus={not_run_status}
+RestartSec=30
+# raftonce forwards SIGTERM to the job.
+KillMode=mixed
+{search_path}
+{process}
+"""
+TIMER_TEMPLATE = """\
+[Unit]
+Description=Schedule of the job {job} for {name}
+
+[Timer]
+# The timer fires on every machine, and the first machine runs the job.
+{events}
+AccuracySec=1
+# Catch up on a run that fell due while this timer was stopped.
+Persistent=yes
+
+[Install]
+WantedBy=timers.target
+"""
+
+PROCESS_TEMPLATE = """\
+User={user}
+WorkingDirectory={directory}
+EnvironmentFile={env_file}
+NoNewPrivileges=yes
+CapabilityBoundingSet=
+PrivateDevices=yes
+{protection}"""
+ALERTS_TEMPLATE = """\
+[Unit]
+Description=Email alerts for {name}
+# This service does not depend on the raftnode, because it must report the raftnode's failure.
+Wants=network-online.target
+After=network-online.target
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+ExecStart={command}
+SyslogIdentifier={name}-alerts
+Restart=always
+RestartSec=5
+{process}
+
+[Install]
+WantedBy=multi-user.target
+"""
+BACKUP_TEMPLATE = """\
+[Unit]
+Description={description} of {name}
+After={name}-raftnode.service
+{mounts}
+[Service]
+Type=oneshot
+ExecStart={command}
+SyslogIdentifier={name}-backup
+# Stop a backup that hangs, because its lock would block the backups of all other machines.
+TimeoutStartSec=12h
+{process}
+"""
+BACKUP_TIMER_TEMPLATE = """\
+[Unit]
+Description={description} of {name}
+
+[Timer]
+# The timer fires on every machine. If a backup is due, the first machine makes it. The random
+# delay prevents a machine whose backups fail from being the first every time.
+OnCalendar=*-*-* {time} UTC
+RandomizedDelaySec=120
+AccuracySec=1
+
+[Install]
+WantedBy=timers.target
+"""
 
 
 class Service(NamedTuple):
@@ -299,3 +384,82 @@ def _raftnode_protection(project: Project) -> str:
         lines.append("PrivateTmp=yes")
     lines.append(f"ReadWritePaths={' '.join(map(quote_word, writable_paths))}")
     return "\n".join(lines)
+
+
+def search_path_directive() -> str:
+    """Return the directive that lets a shell script find the project's `python`."""
+    path = f"{Path(sys.executable).parent}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
+    return f"Environment={quote_word(f'PATH={path}')}"
+
+
+def render_job_units(project: Project, process: str) -> dict[str, str]:
+    """Return the units by file name. `process` has the directives for the user and the sandbox."""
+    name = project.name
+    now = timezone.now().timestamp()
+    units = {}
+    for job, (schedule, command) in project.jobs.items():
+        units[f"{name}-job-{job}.service"] = SERVICE_TEMPLATE.format(
+            name=name,
+            job=job,
+            command=format_command_line(command),
+            not_run_status=NOT_RUN_EXIT_STATUS,
+            search_path=search_path_directive(),
+            process=process,
+        )
+        events = schedule.calendar_events(now, timezone.get_default_timezone())
+        units[f"{name}-job-{job}.timer"] = TIMER_TEMPLATE.format(
+            name=name, job=job, events="\n".join(f"OnCalendar={event}" for event in events)
+        )
+    return units
+
+
+class Timer(NamedTuple):
+    """The values that depend on whether the site has daily backups."""
+
+    description: str
+    time: str
+
+
+DAILY_BACKUP = Timer("Daily backup", "*:00:00")
+"""The command decides whether a backup is due (see `ops/autobackup/scheduler.py`)."""
+REHEARSAL = Timer("Restore rehearsal", "03:00:00")
+
+
+def process_directives(project: Project, env_file: str, protection: str) -> str:
+    """Return the directives that run a command as the site's user, in a sandbox."""
+    return PROCESS_TEMPLATE.format(
+        user=project.user,
+        directory=escape_line_value(str(project.directory)),
+        env_file=env_file,
+        protection=protection,
+    )
+
+
+def render_backup_and_alert_units(project: Project, process: str) -> dict[str, str]:
+    """Return the units that the project's settings call for, by file name."""
+    name = project.name
+    alerts = format_command_line(project.alerts_command)
+    units = {
+        f"{name}-alerts.service": ALERTS_TEMPLATE.format(name=name, command=alerts, process=process)
+    }
+    if project.backup_command:
+        units |= _render_backup(project, process, DAILY_BACKUP, project.backup_command)
+    elif project.rehearsal_command:
+        units |= _render_backup(project, process, REHEARSAL, project.rehearsal_command)
+    return units
+
+
+def _render_backup(
+    project: Project, process: str, timer: Timer, command: list[str]
+) -> dict[str, str]:
+    mounts = "".join(
+        f"RequiresMountsFor={quote_word(str(path))}\n" for path in project.backup_directories
+    )
+    values = {"name": project.name, "description": timer.description}
+    unit = f"{project.name}-backup"
+    return {
+        f"{unit}.service": BACKUP_TEMPLATE.format(
+            **values, mounts=mounts, command=format_command_line(command), process=process
+        ),
+        f"{unit}.timer": BACKUP_TIMER_TEMPLATE.format(**values, time=timer.time),
+    }

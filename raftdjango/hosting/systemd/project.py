@@ -21,8 +21,12 @@ from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE, database_path, r
 from raftdjango.hosting.deploy.config import SECRET_VARIABLE, validated_deploy_settings
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.proxy.options import Proxy, read_proxy
-from raftdjango.hosting.systemd.celery_app import find_celery_app
-from raftdjango.hosting.systemd.celery_needs import MISSING_WORKER, CeleryApp, sends_tasks
+from raftdjango.hosting.systemd.celery_needs import (
+    MISSING_WORKER,
+    CeleryApp,
+    find_celery_app,
+    sends_tasks,
+)
 from raftdjango.hosting.systemd.commands import (
     find_entry_point,
     find_program,

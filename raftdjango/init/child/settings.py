@@ -6,19 +6,23 @@ import hashlib
 import os
 import re
 import sys
+from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.conf import global_settings
 
-from raftdjango.init.child.engines import describe_extension, is_sqlite
 from raftdjango.init.child.loading import STARTUP_MODULES, load
 from raftdjango.init.errors import InitError
-from raftdjango.init.info import SettingsInfo, Store
-from raftdjango.settings.aliases import Aliases
+from raftdjango.init.info import ExtendedEngine, SettingsInfo, Store
+from raftdjango.settings.aliases import SQLITE, VENDOR_PATTERNS, Aliases
+from raftdjango.settings.data_paths import SQLITE_ENGINES
 from raftdjango.settings.deploy import parse_deploy
 from raftdjango.settings.namespace import has_app
 from raftdjango.settings.queue_workers import missing_workers
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 Values = dict[str, Any]
 
@@ -27,6 +31,14 @@ FILE_SYSTEM_STORAGES = (
     "django.core.files.storage.FileSystemStorage",
     "django.core.files.storage.filesystem.FileSystemStorage",
 )
+
+KNOWN_PACKAGES = ("django.db.", "raftdjango.")
+STANDARD_OPTIONS = {
+    *("autocommit", "cached_statements", "check_same_thread", "database", "detect_types"),
+    *("factory", "isolation_level", "timeout", "uri"),
+    *("init_command", "transaction_mode", "raft"),
+}
+"""The arguments of `sqlite3.connect()`, and the keys that Django and raftdjango add to them."""
 
 
 def describe(*, use_placeholders: bool) -> SettingsInfo:
@@ -173,3 +185,37 @@ def _required_aliases(values: Values) -> set[str]:
     if "uploads" in features:
         aliases.add(_storage_options(values).get("database", "files"))
     return aliases
+
+
+def is_sqlite(engine: str) -> bool:
+    """Return whether an engine is Django's SQLite backend or is derived from it."""
+    if wrapper := _load_wrapper(engine):
+        return getattr(wrapper, "vendor", None) == SQLITE
+    return bool(re.search(VENDOR_PATTERNS[SQLITE], engine))
+
+
+def describe_extension(database: Mapping[str, Any]) -> ExtendedEngine | None:
+    """Return what the engine of a SQLite database adds to Django's, or None for a plain engine."""
+    engine = database["ENGINE"]
+    if engine in SQLITE_ENGINES:
+        return None
+    attributes = {
+        name
+        for base in getattr(_load_wrapper(engine), "__mro__", ())
+        if not base.__module__.startswith(KNOWN_PACKAGES)
+        for name in vars(base)
+        if not name.startswith("__")
+    }
+    options = (database.get("OPTIONS") or {}).keys() - STANDARD_OPTIONS
+    return ExtendedEngine(tuple(sorted(attributes)), tuple(sorted(options)))
+
+
+def _load_wrapper(engine: str) -> type | None:
+    """Return the class of another package's engine, if it can be imported without the apps."""
+    if not engine or engine.startswith(KNOWN_PACKAGES):
+        return None
+    try:
+        wrapper: type = import_module(f"{engine}.base").DatabaseWrapper
+    except Exception:  # For example, a driver for production may not be installed here.
+        return None
+    return wrapper

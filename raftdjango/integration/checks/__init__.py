@@ -25,53 +25,58 @@ topic:
 
 from __future__ import annotations
 
-from raftdjango.integration.checks.aliases import check_aliases
-from raftdjango.integration.checks.archive import check_archive
 from raftdjango.integration.checks.atomic_requests import check_atomic_requests
-from raftdjango.integration.checks.backups import check_backup_backends, check_backups
-from raftdjango.integration.checks.cache_libraries import check_cachalot, check_filling_apps
-from raftdjango.integration.checks.caches import check_caches
+from raftdjango.integration.checks.backups import (
+    check_archive,
+    check_backup_backends,
+    check_backups,
+    check_one_machine,
+)
+from raftdjango.integration.checks.caches import check_cachalot, check_caches, check_filling_apps
 from raftdjango.integration.checks.channel_layers import check_channel_layers
 from raftdjango.integration.checks.commands import check_commands
 from raftdjango.integration.checks.compressor import check_compressor
-from raftdjango.integration.checks.cookies import check_cookie_domains
 from raftdjango.integration.checks.databases import (
+    check_aliases,
     check_databases,
     check_models,
+    check_replaced_database,
+    check_stock_engine,
     check_unadopted_files,
 )
-from raftdjango.integration.checks.development_values import check_development_values
-from raftdjango.integration.checks.directories import check_directories
-from raftdjango.integration.checks.django_internals import check_django
+from raftdjango.integration.checks.django_internals import check_django, check_package_versions
 from raftdjango.integration.checks.local_state import check_local_state
 from raftdjango.integration.checks.middleware import check_middleware
-from raftdjango.integration.checks.one_machine import check_one_machine
 from raftdjango.integration.checks.other_apps import (
     check_other_apps,
     check_other_apps_on_several_machines,
 )
-from raftdjango.integration.checks.package_versions import check_package_versions
 from raftdjango.integration.checks.pending_migrations import check_pending_migrations
 from raftdjango.integration.checks.production import (
+    check_cookie_domains,
     check_daily_backups,
+    check_development_values,
     check_email,
     check_production,
 )
-from raftdjango.integration.checks.public_files import check_public_files
-from raftdjango.integration.checks.queue_workers import check_queue_workers
-from raftdjango.integration.checks.replaced_database import check_replaced_database
 from raftdjango.integration.checks.security import (
     check_deployment,
     check_secret,
     check_secret_length,
 )
 from raftdjango.integration.checks.servers import check_servers
-from raftdjango.integration.checks.settings import check_deploy_settings, check_settings
-from raftdjango.integration.checks.sharded_admin import check_sharded_admin
-from raftdjango.integration.checks.shards import check_leftover_tables, check_shards
-from raftdjango.integration.checks.stock_engine import check_stock_engine
-from raftdjango.integration.checks.storages import check_storages
-from raftdjango.integration.checks.task_queues import check_task_queues
+from raftdjango.integration.checks.settings import (
+    check_deploy_settings,
+    check_directories,
+    check_settings,
+)
+from raftdjango.integration.checks.shards import (
+    check_leftover_tables,
+    check_sharded_admin,
+    check_shards,
+)
+from raftdjango.integration.checks.storages import check_public_files, check_storages
+from raftdjango.integration.checks.task_queues import check_queue_workers, check_task_queues
 from raftdjango.integration.checks.web_server import check_health_url, check_static_files
 
 __all__ = [

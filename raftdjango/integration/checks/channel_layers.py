@@ -51,7 +51,7 @@ def _check_layer(setting: str, config: Any) -> CheckMessage | None:
             "The options are database, prefix, expiry, group_expiry, capacity and "
             "channel_capacity. Remove any others, such as the hosts of channels_redis.",
         )
-    if not import_string("raftdjango.channels.calling_thread.supports_asgiref")():
+    if not import_string("raftdjango.channels.layer.supports_asgiref")():
         return error(
             "E076",
             f"{setting} cannot detect transactions with asgiref {asgiref.__version__}, so it "

@@ -1,4 +1,4 @@
-"""System checks for the replicated databases' files and models."""
+"""System checks for the project's databases: their aliases, files and models."""
 
 from __future__ import annotations
 
@@ -10,23 +10,43 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Tags, register
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
+from django.db.backends.signals import connection_created
+from django.dispatch import receiver
 
 from raftdjango import conf
-from raftdjango.backends.node_client.local_database import adoption_problem, how_to_adopt
+from raftdjango.backends.node_client.local_database import (
+    adoption_problem,
+    has_project_tables,
+    how_to_adopt,
+)
+from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, FULL_CONDITION
+from raftdjango.conf import (
+    ENGINE,
+    FOLLOWS,
+    REPLACES,
+    SERVER_CHECKS,
+    database_path,
+    replicated_aliases,
+)
 from raftdjango.formats.system_tables.internal_models import InternalModel
 from raftdjango.formats.system_tables.schema import PREFIX
-from raftdjango.integration.checks.lenient_settings import database_name_setting
+from raftdjango.integration.checks.backend_classes import entries
+from raftdjango.integration.checks.lenient_settings import LenientSettings, database_name_setting
 from raftdjango.integration.checks.messages import error, warning
 from raftdjango.integration.checks.registration import register_by_level
 from raftdjango.models import ReplicatedModel
+from raftdjango.settings.aliases import UNCONFIRMED, Aliases, Doubt
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import all_shards, is_sharded
+from raftdjango.testing.creation import has_test_databases
 from raftdjango.utils.advice import command, instruction
 from raftdjango.utils.files.permissions import first_inaccessible
+from raftdjango.utils.manual import help_command, see_help
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from django.db.backends.base.base import BaseDatabaseWrapper
     from django.db.models import Model
@@ -44,6 +64,12 @@ UPGRADE_HINT = (
 )
 RUNTIME_ONLY_HINT = (
     "You can ignore this warning on a machine that runs neither a raftnode nor the application."
+)
+
+STOCK_ENGINE = "django.db.backends.sqlite3"
+STOCK_ENGINE_ADVICE = (
+    f"Set ENGINE back to {ENGINE!r}, {instruction('backup', 'DIRECTORY')}, and use the backup as "
+    f"your database. {see_help('guides/leaving')}"
 )
 
 
@@ -299,4 +325,161 @@ def _meets_db_requirements(model: type[Model], connection: BaseDatabaseWrapper) 
     options = model._meta
     return options.required_db_vendor in {None, connection.vendor} and all(
         getattr(connection.features, name, False) for name in options.required_db_features
+    )
+
+
+@register_by_level(Tags.models, SERVER_CHECKS)
+def check_aliases(**kwargs: Any) -> list[CheckMessage]:
+    """Report aliases that serve the data of a replaced database, or that may (W038, W039)."""
+    aliases = Aliases.of_settings(settings)
+    routed = {doubt.alias: doubt for doubt in _find_routed_reads(aliases)}
+    guesses = [doubt for doubt in aliases.doubts() if doubt.alias not in routed]
+    return [
+        *(error("W038", doubt.message, doubt.hint) for doubt in routed.values()),
+        *(warning("W038", doubt.message, doubt.hint) for doubt in guesses),
+        *_check_unconfirmed(),
+        *_check_references(aliases),
+    ]
+
+
+def _check_unconfirmed() -> Iterator[CheckMessage]:
+    for alias, config in entries("DATABASES").items():
+        if config.get(UNCONFIRMED):
+            followed = config[FOLLOWS]
+            yield warning(
+                "W038",
+                f"DATABASES[{alias!r}] names the database that {followed!r} has replaced, so it "
+                f"now reads from {followed!r} instead of that earlier database.",
+                Doubt(alias, followed, "").hint,
+            )
+
+
+def _find_routed_reads(aliases: Aliases) -> Iterator[Doubt]:
+    """Yield the aliases from which a router reads a model that it writes to the cluster."""
+    if not any(map(aliases.is_undecided, settings.DATABASES)):
+        return
+    replicated = replicated_aliases()
+    for model in apps.get_models():
+        with suppress(Exception):  # A router may require a current request, tenant or shard.
+            reader = router.db_for_read(model)
+            writer = router.db_for_write(model)
+            if writer in replicated and reader != writer and aliases.is_undecided(reader):
+                evidence = f"A router reads models from it that are written to {writer!r}."
+                yield Doubt(reader, writer, evidence)
+
+
+def _check_references(aliases: Aliases) -> Iterator[CheckMessage]:
+    databases = entries("DATABASES")
+    for alias, config in databases.items():
+        followed = config.get(FOLLOWS)
+        if followed is None or alias in aliases.followed:
+            continue
+        # Other settings modules may replicate a database that these settings do not.
+        other = databases.get(str(followed))
+        if other is None or other.get(FOLLOWS) or alias == "default":
+            yield error(
+                "W039",
+                f"DATABASES[{alias!r}] cannot follow {followed!r}, so its key {FOLLOWS!r} has no "
+                "effect.",
+                f"Set {FOLLOWS!r} to the alias of a replicated database, or remove the key. The "
+                "alias 'default' cannot follow another database.",
+            )
+
+
+@register(Tags.database)
+def check_replaced_database(
+    databases: Sequence[str] | None = None, **kwargs: Any
+) -> list[CheckMessage]:
+    """Report an empty file that replaces a database of another engine (E034).
+
+    `init` imports only the data on one computer, but colleagues and existing servers may load the
+    same settings. Without this check, their next `migrate` would succeed and the site would appear
+    empty.
+    """
+    # Settings that list the nodes were written for a cluster, which is meant to start empty.
+    if LenientSettings().raw.get("NODES") or has_test_databases():
+        return []
+    return [
+        error(
+            "E034",
+            f"configure() replaces a database that uses {engine} with {database_path(alias)}, but "
+            "no data has been imported into that file.",
+            "To keep the data, restore the previous settings and see "
+            f"'{help_command('guides/from-postgresql')}'. To start with an empty database, "
+            f"{instruction('manage', 'migrate', '--skip-checks')} once.",
+        )
+        for alias in databases or ()
+        if (engine := settings.DATABASES.get(alias, {}).get(REPLACES))
+        and not has_project_tables(database_path(alias))
+    ]
+
+
+@register(Tags.compatibility)
+def check_stock_engine(**kwargs: Any) -> list[CheckMessage]:
+    """Report plain SQLite databases whose triggers require raftdjango's backend (E039).
+
+    Up to release 0.9, each trigger that writes to other tables was stored with a condition that is
+    true only under raftdjango's backend. `migrate` replaces that condition. If a project switches
+    `ENGINE` back to Django's backend before then, these triggers stop firing. A system check
+    reports this problem. Because web servers do not run system checks, opening such a file also
+    raises an error.
+    """
+    messages = []
+    for alias, config in settings.DATABASES.items():
+        if config.get("ENGINE") != STOCK_ENGINE or _is_replicated(config.get("NAME")):
+            continue
+        uri = f"{Path(str(config.get('NAME'))).absolute().as_uri()}?mode=ro"
+        try:
+            with closing(sqlite3.connect(uri, uri=True)) as database:
+                triggers = _disabled_triggers(database)
+        except sqlite3.Error:
+            continue  # The file may not exist yet.
+        if triggers:
+            messages.append(error("E039", _error_message(alias, triggers), STOCK_ENGINE_ADVICE))
+    return messages
+
+
+@receiver(connection_created)
+def reject_disabled_triggers(connection: Any, **kwargs: Any) -> None:
+    """Reject a new plain SQLite connection if the database's triggers require raftdjango."""
+    if connection.vendor != "sqlite" or hasattr(connection, "replication"):
+        return
+    name = connection.settings_dict["NAME"]
+    if connection.alias not in settings.DATABASES or "mode=ro" in str(name) or _is_replicated(name):
+        return
+    try:
+        triggers = _disabled_triggers(connection.connection)
+    except sqlite3.Error:
+        return  # Let the project's first query report the problem with the file.
+    if triggers:
+        connection.close()
+        raise ImproperlyConfigured(
+            f"{_error_message(connection.alias, triggers)} {STOCK_ENGINE_ADVICE}"
+        )
+
+
+def _is_replicated(name: object) -> bool:
+    """Return whether a replicated database in `DATABASES` also uses this file.
+
+    If so, the project is still using raftdjango and has not simply switched `ENGINE` back to
+    Django's backend.
+    """
+    names = (settings.DATABASES[alias].get("NAME") for alias in replicated_aliases())
+    return str(name) in map(str, names)
+
+
+def _disabled_triggers(database: sqlite3.Connection) -> list[str]:
+    """Return the names of the triggers that fire only with raftdjango's backend."""
+    rows = database.execute(
+        "SELECT name FROM sqlite_master"
+        " WHERE type = 'trigger' AND instr(sql, ?) AND NOT instr(sql, ?)",
+        [CONDITION, FULL_CONDITION],
+    )
+    return sorted(name for (name,) in rows)
+
+
+def _error_message(alias: str, triggers: list[str]) -> str:
+    return (
+        f"DATABASES[{alias!r}] uses Django's built-in SQLite backend with a file from a raftdjango "
+        f"cluster, so the following triggers would never fire: {', '.join(triggers)}."
     )

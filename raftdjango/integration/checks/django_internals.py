@@ -1,19 +1,23 @@
-"""System checks for the Django internals that are listed in `patches/table.py`."""
+"""System checks for the Django internals in `patches/table.py`, and for packages' versions."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 import django
-from django.core.checks import Tags
+from django.apps import apps
+from django.conf import settings
+from django.core.checks import CheckMessage, Tags, register
 
 from raftdjango.conf import SERVER_CHECKS
+from raftdjango.integration.checks.channel_layers import BACKEND
+from raftdjango.integration.checks.lenient_settings import LenientSettings
 from raftdjango.integration.checks.messages import error, warning
 from raftdjango.integration.checks.registration import register_by_level
 from raftdjango.integration.patches.table import FEATURES, NEWEST_TESTED
 
 if TYPE_CHECKING:
-    from django.core.checks import CheckMessage
+    from collections.abc import Iterator
 
 
 @register_by_level(Tags.compatibility, SERVER_CHECKS)
@@ -44,3 +48,45 @@ def check_django(**kwargs: Any) -> list[CheckMessage]:
         message = f"This release of raftdjango has not been tested with Django {version}."
         messages.append(warning("W092", message, hint))
     return messages
+
+
+@register(Tags.compatibility, deploy=True)
+def check_package_versions(**kwargs: Any) -> list[CheckMessage]:
+    """Warn about packages that are older than raftdjango supports (W093).
+
+    The web server is checked when its unit is generated, because the site may run its own server.
+    """
+    # Every process imports the checks, but few run this one, so it imports its own dependencies.
+    from raftdjango.settings import minimums
+
+    pins = {name: minimums.installed_pin(name) for name in _used_packages()}
+    return [
+        warning("W093", minimums.describe(name, pin), minimums.advice(name))
+        for name, pin in pins.items()
+        if minimums.is_unsupported(name, pin)
+    ]
+
+
+def _used_packages() -> Iterator[str]:
+    if apps.is_installed("raftdjango.celery"):
+        yield "celery"
+        for app in filter(apps.is_installed, ("django_celery_beat", "django_celery_results")):
+            yield app.replace("_", "-")
+    if BACKEND in _backends("CHANNEL_LAYERS").values():
+        yield "channels"
+    options = LenientSettings().valid
+    for alias, backend in _backends("STORAGES").items():
+        is_for_backups = alias in (options.get("ARCHIVE"), options.get("BACKUPS"))
+        if is_for_backups and backend.startswith("storages."):
+            yield "django-storages"
+
+
+def _backends(setting: str) -> dict[str, str]:
+    entries = getattr(settings, setting, None)
+    if not isinstance(entries, dict):
+        return {}
+    return {
+        alias: str(entry.get("BACKEND"))
+        for alias, entry in entries.items()
+        if isinstance(entry, dict)
+    }

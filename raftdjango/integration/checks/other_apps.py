@@ -16,6 +16,7 @@ from django.apps import apps
 from django.conf import settings
 from django.core.checks import Tags, register
 from django.core.files.storage import FileSystemStorage
+from django.urls import URLResolver, get_resolver
 from django.views import static
 
 from raftdjango.conf import ENGINE, database_path, replicated_aliases
@@ -23,7 +24,6 @@ from raftdjango.integration.checks.backend_classes import entries, extends
 from raftdjango.integration.checks.lenient_settings import has_several_machines
 from raftdjango.integration.checks.messages import configure_hint, error, warning
 from raftdjango.integration.checks.registration import register_by_level
-from raftdjango.integration.checks.urlconf import all_patterns
 from raftdjango.settings.deploy import deploy_settings
 from raftdjango.settings.features import BROKER_URL, CACHE, IMPORT_PREVIEWS, STORAGE
 from raftdjango.utils.advice import command
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from django.core.checks import CheckMessage
+    from django.urls import URLPattern
 
 HEALTH_CHECKS = {
     "cache": ("health_check.checks.Cache", "health_check.cache", "watchman.checks.caches"),
@@ -326,3 +327,12 @@ def _apply(rules: Iterable[Rule]) -> list[CheckMessage]:
             report = warning if rule.is_guess else error
             messages.append(report(rule.code, message, rule.hint))
     return messages
+
+
+def all_patterns(resolver: URLResolver | None = None) -> Iterator[URLPattern]:
+    """Yield each URL pattern that has a view. This imports the URLconf, which may raise."""
+    for pattern in (resolver or get_resolver()).url_patterns:
+        if isinstance(pattern, URLResolver):
+            yield from all_patterns(pattern)
+        else:
+            yield pattern

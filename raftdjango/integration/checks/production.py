@@ -1,11 +1,14 @@
-"""Deployment checks for the production settings recommended in docs/guides/manual-deployment.md."""
+"""Deployment checks for the production settings, including values left from development."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from django.conf import settings
 from django.conf import settings as django_settings
 from django.core.checks import CheckMessage, Tags, register
+from django.urls import get_resolver
 
 from raftdjango.integration.checks.email_settings import (
     DEVELOPMENT_BACKENDS,
@@ -14,7 +17,7 @@ from raftdjango.integration.checks.email_settings import (
     uses_default_mail_server,
 )
 from raftdjango.integration.checks.lenient_settings import LenientSettings
-from raftdjango.integration.checks.messages import warning
+from raftdjango.integration.checks.messages import error, warning
 from raftdjango.integration.checks.middleware import find_middleware
 from raftdjango.settings.deploy import deploy_settings
 from raftdjango.utils.advice import EACH, OWN_TOOLS
@@ -22,6 +25,14 @@ from raftdjango.utils.manual import help_command, see_help
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from raftdjango.settings.leftovers.findings import Finding
+
+COOKIE_CONSEQUENCES = {
+    "SESSION_COOKIE_DOMAIN": "nobody can log in",
+    "CSRF_COOKIE_DOMAIN": "forms fail with status 403",
+    "LANGUAGE_COOKIE_DOMAIN": "visitors cannot change the language",
+}
 
 
 @register(Tags.compatibility, deploy=True)
@@ -129,3 +140,68 @@ def _check_recommendations(
             "HealthCheckMiddleware. If your site uses neither replicas nor those levels, you can "
             "silence this check.",
         )
+
+
+@register(Tags.compatibility, deploy=True)
+def check_cookie_domains(**kwargs: Any) -> list[CheckMessage]:
+    """Warn if browsers would reject a cookie on all of the site's domains (W067).
+
+    This is not an error, because a project's middleware may change the domain of each cookie.
+    """
+    hosts = _site_hosts()
+    messages = []
+    for name, consequence in COOKIE_CONSEQUENCES.items():
+        domain = getattr(settings, name)
+        if name == "CSRF_COOKIE_DOMAIN" and settings.CSRF_USE_SESSIONS:
+            continue
+        if hosts and domain and not any(_covers(str(domain), host) for host in hosts):
+            messages.append(
+                warning(
+                    "W067",
+                    f"{name} is {domain!r}, but the site is served at {hosts[0]}. Browsers "
+                    f"reject a cookie for another domain, so {consequence}.",
+                    f"Set {name} = None in the production settings, or set it to {hosts[0]!r} if "
+                    "subdomains need the cookie too. If the value comes from an environment "
+                    "variable, pass that variable to the deploy with --env instead.",
+                )
+            )
+    return messages
+
+
+def _site_hosts() -> list[str]:
+    deploy = deploy_settings()
+    if not deploy.is_set:
+        return []
+    # `configure_production()` lists the domain first. The other hosts may be for development.
+    hosts = deploy.domains or settings.ALLOWED_HOSTS[:1]
+    if not isinstance(hosts, list | tuple):
+        return []
+    return [str(host).removeprefix(".") for host in hosts if host != "*"]
+
+
+def _covers(domain: str, host: str) -> bool:
+    return f".{host}".lower().endswith(f".{domain.removeprefix('.')}".lower())
+
+
+@register(Tags.security, deploy=True)
+def check_development_values(**kwargs: Any) -> list[CheckMessage]:
+    """Report a development key and other leftovers in production (E043-E045, W050)."""
+    module = getattr(settings, "SETTINGS_MODULE", None)
+    if not module or not deploy_settings().is_set:
+        return []
+    from raftdjango.settings.leftovers.search import find_leftovers
+
+    with suppress(Exception):  # Django's own checks report a broken URLconf.
+        _ = get_resolver().url_patterns  # Import the views, because only imported code is searched.
+    return [_leftover_message(finding) for finding in find_leftovers(module)]
+
+
+def _leftover_message(finding: Finding) -> CheckMessage:
+    match finding.kind:
+        case "old key":
+            return error("E043", finding.message, finding.advice)
+        case "written key":
+            return error("E044", finding.message, finding.advice)
+        case "debug":
+            return error("E045", finding.message, finding.advice)
+    return warning("W050", finding.message, finding.advice)

@@ -14,7 +14,6 @@ gaps.py           the model changes that have no migration, and that make querie
 separation.py     the columns after migrations that change the models and the tables separately
 extra.py          the applied migrations that other code is missing, and which of them to reverse
 losses.py         the data that a reversal would destroy, although the other code uses it
-reversal.py       finds the `migrate` commands that reverse exactly those migrations
 databases.py      reads the applied migrations and the columns
 schema.py         the tables and columns that models use
 """

@@ -25,7 +25,6 @@ from .reports import (
     to_json,
     to_set,
 )
-from .reversal import find_commands
 from .schema import (
     column_label,
     columns_of,
@@ -39,15 +38,7 @@ if TYPE_CHECKING:
     from django.db.migrations import Migration
     from django.db.migrations.loader import MigrationLoader
 
-    from .reports import (
-        Column,
-        ExtraReport,
-        Key,
-        Keys,
-        PendingReport,
-        Step,
-        Tables,
-    )
+    from .reports import Column, ExtraReport, Key, Keys, PendingReport, Step, Tables
 
 DIVERGED = "The code has other migrations for this app, which could undo this migration's changes."
 DEPENDENT = "The migration depends on another migration that must be reversed."
@@ -275,3 +266,60 @@ def _has_initial_value(field: Any) -> bool:
     is_timestamp = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
     is_optional_text = field.blank and field.empty_strings_allowed
     return bool(field.has_default() or field.has_db_default() or is_timestamp or is_optional_text)
+
+
+def find_commands(
+    history: MigrationHistory, rows: set[Key], keys: list[Key], alias: str
+) -> tuple[list[list[str]], list[Key]]:
+    """Return the commands, and the order in which they reverse the migrations.
+
+    `keys` lists nodes of `history`, latest first. `rows` has the rows of `django_migrations`.
+
+    `migrate APP TARGET` reverses everything after the target, which can be too much if the app's
+    history has branches. Each command is therefore simulated with Django's own planner.
+    """
+    commands = []
+    order: list[Key] = []
+    while remaining := [key for key in keys if key not in order]:
+        app = remaining[0][0]
+        plans = {
+            name: _simulate(history, rows, remaining, (app, name))
+            for name in _targets(history, remaining, app)
+        }
+        target = max(plans, key=lambda name: len(plans[name]))
+        if not plans[target]:
+            raise MigrationProblem(
+                f"No 'migrate' command reverses {format_keys(remaining[:1])} without affecting "
+                "other migrations. This can happen after branches were merged or squashed."
+            )
+        commands.append(["migrate", app, target or "zero", f"--database={alias}", "--no-input"])
+        order += plans[target]
+        rows = rows.difference(plans[target], *map(history.records, plans[target]))
+    return commands, order
+
+
+def _targets(history: MigrationHistory, remaining: list[Key], app: str) -> list[str | None]:
+    files = {name: item for (label, name), item in history.disk_migrations.items() if label == app}
+    parents = set().union(*map(history.parents, remaining))
+    names = [name for name in sorted(files) if (app, name) in parents or files[name].replaces]
+    return [*(name for name in names if _is_unambiguous(name, list(files))), None]
+
+
+def _is_unambiguous(name: str, names: list[str]) -> bool:
+    # `migrate` treats its argument as a prefix, even if a migration has exactly that name.
+    return sum(other.startswith(name) for other in names) == 1
+
+
+def _simulate(
+    history: MigrationHistory, rows: set[Key], remaining: list[Key], target: tuple[str, str | None]
+) -> list[Key]:
+    """Return the migrations that a command reverses, or an empty list if it is unsuitable."""
+    current = MigrationHistory(history.files, rows)
+    if target[1] is not None and target not in current.applied_migrations:
+        return []
+    keys = [key_of(migration) for migration, _ in current.plan([target])]
+    if not set(keys) <= set(remaining):
+        return []
+    # If the target was replaced by a squashed migration, Django overlooks the later migrations.
+    skipped = history.with_dependents(keys).intersection(remaining).difference(keys)
+    return [] if skipped else keys

@@ -86,7 +86,7 @@ class ModelCheck:
                 continue
             has_migration = (table, column) in self._after
             if has_migration and table not in tables and is_shard(self._alias):
-                continue  # See `management/late_apps.py`.
+                continue  # See `management/database_migration.py`.
             yield {
                 "kind": "missing",
                 "alias": self._alias,

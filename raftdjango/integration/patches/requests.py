@@ -13,23 +13,25 @@ from __future__ import annotations
 
 import functools
 import logging
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from types import MethodType
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
+from django.apps import apps
 from django.conf import settings
 from django.contrib.sessions.backends.base import UpdateError
 from django.contrib.sessions.exceptions import SessionInterrupted
 from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.handlers.asgi import ASGIHandler
 from django.core.signals import request_finished
-from django.db import connections
+from django.db import connections, router
 from django.dispatch import receiver
 from django.http import HttpResponse
 from django.utils.cache import patch_vary_headers
 
 from raftdjango.backends.node_client import callers
+from raftdjango.backends.sqlite3.lookups import wrapping_queries
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.backends.sqlite3.read_waits import has_current_reads
 from raftdjango.backends.sqlite3.replication import replication_of
@@ -38,7 +40,6 @@ from raftdjango.conf import followed_alias, replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionConflict
-from raftdjango.integration.patches import renditions
 from raftdjango.middleware.errors import (
     WRITE_RECORD_ATTRIBUTE,
     interrupted_detail,
@@ -216,13 +217,13 @@ def _serving_safe_request(request: HttpRequest, aliases: list[str]) -> Iterator[
     """Tell the next transaction on each database that it wraps this request."""
     view_name = callers.current()
     url = request.META.get("HTTP_HOST", "") + request.path
-    models = renditions.tolerant_models()
+    models = tolerant_models()
     tables = {model._meta.db_table for model in models}
     safe_requests = {alias: SafeRequest(alias, view_name, url, tables) for alias in aliases}
     try:
         for alias, safe_request in safe_requests.items():
             replication_of(connections[alias]).django.next_safe_request = safe_request
-        with renditions.forgetting_lookups(models):
+        with forgetting_lookups(models):
             yield
     except TransactionConflict:
         # `get_or_create()` and `select_for_update()` can conflict before any attempt to write.
@@ -280,3 +281,62 @@ def close_after_asgi(sender: Any, **kwargs: Any) -> None:
             if followed_alias(connection.alias) in aliases:
                 with connection.between_requests():  # type: ignore[attr-defined]
                     connection.close()
+
+
+def forgetting_lookups(models: list[Any]) -> ExitStack:
+    """Return a context manager that leaves the block's lookups of `models` out of any replay.
+
+    Wagtail looks for a rendition, resizes the image, and then creates the row in a way that
+    tolerates an existing one. It stores an embed, such as the player for a video, in the same way.
+    Its code is therefore correct even if the first lookup is outdated, and a safe request's
+    transaction leaves such lookups out of its replay.
+
+    Such a page writes only on its first visit, so these writes do not make later requests take the
+    lock first. Otherwise, those requests would resize images and fetch embeds while they block all
+    writers.
+    """
+    stack = ExitStack()
+    for model in models:
+        connection = connections[router.db_for_write(model)]
+        if not hasattr(connection, "replication"):
+            continue
+        source = f"{connection.ops.quote_name(model._meta.db_table)} WHERE "
+        wrapper = functools.partial(_execute_and_forget, source)
+        stack.enter_context(wrapping_queries(connection, wrapper))
+    return stack
+
+
+def tolerant_models() -> list[Any]:
+    """Return the installed models whose rows Wagtail creates on a page's first visit."""
+    models = []
+    if apps.is_installed("wagtail.images"):
+        from wagtail.images import get_image_model  # type: ignore[import-not-found]
+
+        models.append(get_image_model().get_rendition_model())
+    if apps.is_installed("wagtail.embeds"):
+        from wagtail.embeds.models import Embed  # type: ignore[import-not-found]
+
+        models.append(Embed)
+    return models
+
+
+def _execute_and_forget(
+    source: str, execute: Callable[..., Any], sql: str, params: Any, many: Any, context: Any
+) -> Any:
+    """Execute a statement. Leave it and earlier queries of `source` alone out of the replay."""
+    transaction = replication_of(context["connection"]).transaction
+    if sql.startswith("INSERT"):
+        # `get_or_create()` has restored its lookup, and may have yielded while it stored the file.
+        # If the row exists by now, the unique constraint makes Django return that row.
+        with transaction.state.mutex:
+            transaction.state.history.forget_queries(lambda step: _is_lookup(step.sql, source), 0)
+    returned = execute(sql, params, many, context)
+    if _is_lookup(sql, source):
+        result = getattr(context["cursor"].cursor, "recorded_result", None)
+        if result is not None:
+            transaction.forget_query(result)
+    return returned
+
+
+def _is_lookup(sql: str, source: str) -> bool:
+    return sql.startswith("SELECT") and sql.partition(" FROM ")[2].startswith(source)

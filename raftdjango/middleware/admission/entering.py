@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -17,12 +18,12 @@ from raftdjango.backends.node_client.waits import NO_OBSERVER, current_observer
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
 from raftdjango.conf import replicated_aliases
+from raftdjango.consistency.cluster_page import is_cluster_page_path
 from raftdjango.consistency.health_checks import is_health_check
-from raftdjango.middleware.admission.gate import Overloaded, Ticket
+from raftdjango.middleware.admission.estimate import BURST_S
+from raftdjango.middleware.admission.gate import REQUESTS_MAX, WRITE_LANE_SHARE, Overloaded, Ticket
 from raftdjango.middleware.admission.lanes import Kind, Lane
-from raftdjango.middleware.admission.priorities import kind_of
 from raftdjango.middleware.admission.rejections import rejection_response, report_rejection
-from raftdjango.middleware.admission.turnstile import Turnstile
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
@@ -35,6 +36,12 @@ if TYPE_CHECKING:
 THREAD_KEY = "raftdjango.thread"
 HANDOVER_ITERATIONS = 4
 """Number of iterations in which the event loop passes a request's next step to its thread."""
+
+ITERATIONS_PER_WRITE = 12
+PACED_BACKLOG_MIN = 3
+"""Number of unfinished writes in the lane from which new writes are paced."""
+WAIT_S_MAX = 12.0
+"""Time after which a write is rejected, unless it came in a burst, such as after a cutover."""
 
 
 @contextmanager
@@ -198,3 +205,52 @@ def record_threads() -> None:
 def _record_thread(scope: dict[str, Any] | None = None, **kwargs: Any) -> None:
     if scope is not None:
         scope[THREAD_KEY] = threading.current_thread()
+
+
+def kind_of(method: str, path: str) -> Kind:
+    """Return the kind of lane in which a request waits.
+
+    Any visitor can choose a path, and a catch-all route accepts all of them. The text of a path is
+    therefore never enough for a privilege: the request must also reach raftdjango's own code.
+    """
+    if is_cluster_page_path(path):
+        return Kind.OPERATOR
+    return Kind.READ if method in SAFE_METHODS else Kind.WRITE
+
+
+class Turnstile:
+    """Lets writes pass one at a time, in the order of their arrival.
+
+    Starting a request's thread blocks the event loop, and a running request needs dozens of the
+    loop's iterations. If every iteration started threads, a server that is short of CPU time would
+    finish almost nothing. The pace is therefore measured in iterations. An idle loop, as during a
+    stall, needs only microseconds for them.
+    """
+
+    def __init__(self, burst_timeout_s: float) -> None:
+        self._burst_timeout_s = burst_timeout_s
+        self._turn = asyncio.Lock()
+        self._waiter_count = 0
+        self._busy_since = 0.0
+
+    async def admits(self, backlog: int, is_overloaded: Callable[[], bool]) -> bool:
+        """Wait for a write's turn, and return whether it may continue."""
+        arrived_at = time.monotonic()
+        if not self._waiter_count:
+            if backlog < PACED_BACKLOG_MIN:
+                return True
+            self._busy_since = arrived_at
+        if self._waiter_count >= WRITE_LANE_SHARE * REQUESTS_MAX:
+            return False
+        is_in_burst = arrived_at - self._busy_since < BURST_S
+        timeout_s = self._burst_timeout_s if is_in_burst else WAIT_S_MAX
+        self._waiter_count += 1
+        try:
+            async with self._turn:
+                if time.monotonic() - arrived_at > timeout_s or is_overloaded():
+                    return False
+                for _ in range(ITERATIONS_PER_WRITE):
+                    await asyncio.sleep(0)
+                return True
+        finally:
+            self._waiter_count -= 1

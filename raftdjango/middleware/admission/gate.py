@@ -30,11 +30,10 @@ from raftdjango.backends.node_client.waits import WaitObserver
 from raftdjango.middleware.admission import slots
 from raftdjango.middleware.admission.lanes import Kind, Lane
 from raftdjango.middleware.admission.pace import thread_times
-from raftdjango.middleware.admission.pages import Page, find_page, page_of
 from raftdjango.middleware.admission.slots import Slot
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from raftdjango.middleware.admission.estimate import WaitEstimate
 
@@ -57,6 +56,9 @@ PAGES_MAX = 64
 STALL_CHECK_INTERVAL_S = 0.5
 TURNS = (Kind.OPERATOR, *[Kind.READ] * 4, Kind.WRITE)
 """The order in which requests get a free slot. Reads are preferred, but cannot take every slot."""
+
+Page = tuple[str | None, ...]
+"""The segments of a path, with None for each segment that contains an argument of the view."""
 
 
 class Overloaded(Exception):
@@ -384,3 +386,38 @@ class RequestGate:
                 with self._changed:
                     if self._slots.get(ticket) is slot:
                         self._release_slot(ticket)
+
+
+def page_of(path: str, arguments: Iterable[object]) -> Page:
+    """Return the page of a path whose view has received these arguments.
+
+    The gate cannot resolve every path, because middleware may select the URLconf and a path
+    converter may query the database. It learns from the requests that Django has resolved instead.
+    A wrong match only puts a request into another lane.
+    """
+    # Converting any other object to text could run a query. Most of them have a digit in the path.
+    texts = [value for value in arguments if isinstance(value, str)]
+    parts = {part for text in texts for part in text.split("/") if part}
+    return tuple(None if _is_variable(segment, parts) else segment for segment in path.split("/"))
+
+
+def _is_variable(segment: str, arguments: set[str]) -> bool:
+    return (
+        segment.partition(".")[0] in arguments
+        or segment in arguments
+        or any(map(str.isdigit, segment))
+    )
+
+
+def find_page(path: str, pages: Iterable[Page]) -> Page | None:
+    """Return the most specific of the pages that match a path."""
+    segments = path.split("/")
+    matches = [page for page in pages if len(page) == len(segments) and _matches(page, segments)]
+    return min(matches, key=lambda page: page.count(None), default=None)
+
+
+def _matches(page: Page, segments: list[str]) -> bool:
+    for expected, segment in zip(page, segments, strict=True):
+        if expected != segment and (expected is not None or not segment):
+            return False
+    return True

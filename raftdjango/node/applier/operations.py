@@ -31,11 +31,12 @@ from raftdjango.formats.entries import (
     Statement,
     Update,
     ValidatedRead,
+    row_digest,
 )
 from raftdjango.formats.entries.commands import REJECT_FORMAT_VERSION
 from raftdjango.formats.entries.packed import has_operation
 from raftdjango.formats.sql.values import INTEGER_MAX
-from raftdjango.node.applier import key_leases, legacy, returning, row_batches, staging
+from raftdjango.node.applier import key_leases, legacy, returning, staging
 from raftdjango.node.applier.conflicts import (
     ONE_BY_ONE,
     ROW_COUNT_DIFFERS,
@@ -70,6 +71,11 @@ version.
 _CAPTURED_TYPES = (Insert, InsertStaged, Update, Delete, ValidatedRead)
 _CHANGE_TYPES = (Update, Delete)
 _APPLIED = ApplyResult(ApplyResultKind.APPLIED)
+
+CHECKED_BATCH_ROWS = 50
+"""The size of every batch, so that its query is compiled only once for each table."""
+KEY_COLUMNS_MAX = 10
+"""Keeps the number of parameters within the limit of every build of SQLite."""
 
 
 class OperationExecutor:
@@ -252,12 +258,12 @@ class OperationExecutor:
         self._checks.record_written(sql, [sql.pad_row(positions, row) for row in rows])
 
     def _execute_batch(self, operations: Sequence[Any]) -> bool:
-        """Execute updates or deletes as in `row_batches.py`, or do nothing and return False."""
-        if len(operations) < row_batches.ROWS or not self._schema.is_exact:
+        """Execute a batch of independent updates or deletes, or do nothing and return False."""
+        if len(operations) < CHECKED_BATCH_ROWS or not self._schema.is_exact:
             return False
         try:
             sql = self._table_sql.get(operations[0].table)
-            if not row_batches.qualifies(self._cursor, sql, operations):
+            if not _can_check_as_batch(self._cursor, sql, operations):
                 return False
         except SQL_ERRORS as error:
             self._raise_unless_deterministic(error)
@@ -478,7 +484,7 @@ def _split_into_groups(operations: Iterable[Operation], rows_max: int) -> Iterat
         if group:
             yield group
         group = [operation]
-        size_max = row_batches.ROWS if type(operation) in _CHANGE_TYPES else rows_max
+        size_max = CHECKED_BATCH_ROWS if type(operation) in _CHANGE_TYPES else rows_max
     if group:
         yield group
 
@@ -526,3 +532,45 @@ def _result_for_error(operation: Operation, error: Exception) -> ApplyResult:
     # Inserts are executed in batches, so the key of the failing row is unknown.
     key = operation.key if isinstance(operation, (Update, Delete)) else ()
     return ApplyResult(ApplyResultKind.CONSTRAINT_CONFLICT, table=name, key=key, message=message)
+
+
+def _can_check_as_batch(
+    cursor: sqlite3.Cursor, sql: TableSql, operations: Sequence[Update | Delete]
+) -> bool:
+    """Return whether the operations are independent, and all of their before-images match.
+
+    Normally, the applier reads each row just before it changes that row, which takes longer than
+    the change itself. Reading all rows first gives the same apply result if no operation can affect
+    the row of another: the rows are distinct, and no trigger or foreign key is involved. In every
+    other case, including any conflict, the applier executes the operations one at a time.
+    """
+    if sql.has_triggers or sql.generated or len(sql.table.key) > KEY_COLUMNS_MAX:
+        return False
+    return not _changes_keys(sql, operations) and _have_before_images(cursor, sql, operations)
+
+
+def _changes_keys(sql: TableSql, operations: Sequence[Any]) -> bool:
+    """Return whether an operation may move a row, or require a check of a foreign key."""
+    if type(operations[0]) is Delete:
+        return bool(sql.incoming)
+    key_columns = set(sql.table.key)
+    for reference in (*sql.outgoing, *sql.incoming):
+        if reference.foreign_key.error:
+            return True
+        key_columns.update(reference.positions)
+    return not key_columns.isdisjoint(
+        [position for operation in operations for position, _ in operation.changes]
+    )
+
+
+def _have_before_images(
+    cursor: sqlite3.Cursor, sql: TableSql, operations: Sequence[Update | Delete]
+) -> bool:
+    """Return whether each key matches exactly one row, which is unchanged and occurs only once."""
+    expected = [(operation.key, operation.before) for operation in operations]
+    # With a join or an IN list, outdated statistics could make SQLite scan the table.
+    query = " UNION ALL ".join([sql.select_by_key] * len(expected))
+    rows = cursor.execute(query, [value for key, _ in expected for value in key])
+    # Keep only the digests, because the rows may be large.
+    found = [(sql.table.key_of(row), row_digest(row)) for row in rows]
+    return found == expected and len(set(found)) == len(found)

@@ -28,6 +28,8 @@ from raftcore.types import Role
 from raftdjango.conf import group_of, main_alias
 from raftdjango.formats.archive import Archive, ArchiveError, files, markers
 from raftdjango.formats.archive.errors import FileLeftBehind
+from raftdjango.formats.archive.reader import main_group
+from raftdjango.formats.data_dir.identity import cluster_ids
 from raftdjango.formats.entries import RESTORE_FORMAT_VERSION, Barrier, member_name
 from raftdjango.node.archiving import claim, heartbeats, maintenance
 from raftdjango.node.archiving.applied import FeedGap
@@ -36,7 +38,6 @@ from raftdjango.node.archiving.base_schedule import DAY_MS
 from raftdjango.node.archiving.missing_writes import MissingWrites
 from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.node.archiving.segments import SegmentWriter
-from raftdjango.node.archiving.site_mark import mark_site
 from raftdjango.node.context import Component
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 from raftdjango.node.problems import (
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from raftdjango.formats.archive import Timeline
     from raftdjango.formats.wire.status import ArchiveStatus, Status
     from raftdjango.node.archiving.feed import Feed
     from raftdjango.node.database.comparing import Comparer
@@ -768,3 +770,20 @@ def _writer_status(writer: SegmentWriter | None) -> tuple[str | None, int | None
     index = writer.verified_index or None
     end = writer.end
     return timeline_name, index, end.machine if end else None
+
+
+def mark_site(timeline: Timeline, data_dir: Path) -> bool:
+    """Mark a timeline with the cluster id of the site's main database.
+
+    Return False if the main database's cluster has not formed yet.
+
+    This allows an operator to select the timelines of all databases by naming only the timeline of
+    the main database.
+    """
+    ids = cluster_ids(data_dir)
+    main_cluster_id = ids[main_group(ids)] if ids else None
+    if not main_cluster_id:
+        return False
+    if main_cluster_id != timeline.cluster_id:
+        timeline.mark(main_cluster_id)
+    return True

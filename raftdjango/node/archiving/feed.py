@@ -13,11 +13,14 @@ import asyncio
 import logging
 import sqlite3
 import threading
+import zlib
 from bisect import bisect_right
 from collections import deque
 from contextlib import suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING
+
+import msgpack  # type: ignore[import-untyped]
 
 from raftcore.storage.errors import StorageError
 from raftcore.types import EntryKind, Role
@@ -25,16 +28,15 @@ from raftdjango.formats.data_dir import layout
 from raftdjango.formats.entries import encode_apply_result, entry_pb2
 from raftdjango.formats.entries.feed import FeedEntry
 from raftdjango.formats.system_tables.schema import OUTCOME_GRACE_MS, stored_outcome
-from raftdjango.node.applier import Applied
+from raftdjango.node.applier import Applied, remove_database
 from raftdjango.node.archiving.applied import FeedGap, feed_entry, read_log, term_and_time
 from raftdjango.node.archiving.clock import SteadyClock
-from raftdjango.node.archiving.entry_metadata import EntryMetadataStore
-from raftdjango.node.archiving.times import CommitTimes
 from raftdjango.node.context import Component
 from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX, FEED_RETAINED_BYTES_MAX, LOG_COMPACT_BYTES
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import offload, run_periodically
+from raftdjango.utils.files.modes import create_private
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -53,6 +55,14 @@ TICK_INTERVAL_S = 1.0
 CLOSE_TIMEOUT_S = 5.0
 CLOCK_WAIT_TICKS = 5
 """Maximum number of ticks to wait at startup for other members to confirm the time."""
+
+EntryMetadata = tuple[int, bytes, str]
+"""The Unix time, encoded apply result and rejection reason of an entry."""
+
+CLOCK_DRIFT_MAX = 1e-4
+"""Maximum assumed drift of this machine's clock relative to the leader's, as a fraction."""
+PROPOSAL_TIMESTAMP_BYTES = 8
+"""The length of the timestamp at the start of a proposal id (a Unix time in nanoseconds)."""
 
 
 def remove_entry_metadata(group_dir: Path) -> None:
@@ -312,3 +322,155 @@ def _recover_apply_result(
         return None
     encoded_result = encode_apply_result(result) if result and result_index == entry.index else b""
     return Applied(entry.index, command.proposal_id, result, entry.time_ms, encoded_result)
+
+
+class EntryMetadataStore:
+    """A SQLite file that holds the metadata of consecutive entries, one batch per row.
+
+    This class is not thread-safe. Callers must handle `sqlite3.Error`.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._connection: sqlite3.Connection | None = None
+
+    def index_range(self) -> tuple[int, int] | None:
+        """Return the first and last stored log indexes, or None if the store is empty."""
+        first, last = self._execute("SELECT min(first), max(last) FROM notes").fetchone()
+        return None if first is None else (first, last)
+
+    def append(self, first: int, batch: list[EntryMetadata]) -> None:
+        """Store a batch that starts at log index `first`, directly after the last stored entry."""
+        data = msgpack.packb(batch)
+        last = first + len(batch) - 1
+        self._execute("INSERT INTO notes VALUES (?, ?, ?, ?)", last, first, data, zlib.crc32(data))
+
+    def read(self, first: int, last: int) -> list[EntryMetadata]:
+        """Return the metadata of the entries from `first` to `last`, inclusive.
+
+        Raise `sqlite3.DatabaseError` if any metadata is missing or corrupt.
+        """
+        metadata: list[EntryMetadata] = []
+        next_index = first
+        rows = self._execute("SELECT first, data, crc FROM notes WHERE last >= ?", first)
+        for batch_first, data, crc in rows:
+            if batch_first > next_index or zlib.crc32(data) != crc:
+                break
+            metadata += msgpack.unpackb(data, use_list=False)[next_index - batch_first :]
+            next_index = first + len(metadata)
+            if next_index > last:
+                rows.close()
+                return metadata[: last - first + 1]
+        raise sqlite3.DatabaseError(f"The metadata for entry {next_index} is missing or corrupt.")
+
+    def delete_before(self, index: int) -> None:
+        """Delete the batches that end before `index`. Some earlier entries may remain."""
+        if self._execute("DELETE FROM notes WHERE last < ?", index).rowcount:
+            # An apply result can contain a row's values, which must not outlive the log entry.
+            self._execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+
+    def delete_after(self, index: int) -> None:
+        """Delete every batch that ends after `index`, even if it starts at or before `index`."""
+        self._execute("DELETE FROM notes WHERE last > ?", index)
+
+    def remove(self) -> None:
+        """Close the connection and delete the database file."""
+        self.close()
+        remove_database(self._path)
+
+    def close(self) -> None:
+        """Close the connection if it is open."""
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+
+    def _execute(self, sql: str, *parameters: object) -> sqlite3.Cursor:
+        if self._connection is None:
+            create_private(self._path)
+            self._connection = sqlite3.connect(
+                self._path, isolation_level=None, check_same_thread=False
+            )
+            # After a crash, the feed resumes from the last stored batch. Without syncs, a power
+            # failure on all machines could lose every batch, and leave a gap in the archive. The
+            # syncs are cheap, because a background thread stores a batch about once a second.
+            self._connection.executescript(
+                "PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;"
+                "PRAGMA wal_autocheckpoint = 100; PRAGMA secure_delete = ON;"
+                "CREATE TABLE IF NOT EXISTS notes (last INTEGER PRIMARY KEY, first, data, crc)"
+            )
+        return self._connection.execute(sql, parameters)
+
+
+class CommitTimes:
+    """Converts cluster times to Unix times. Entries must be processed in log order.
+
+    Within a term, cluster time is the leader's monotonic clock plus a constant. The best estimate
+    of that constant comes from the entry that this node applied with the least delay. Using that
+    estimate for the whole term yields the commit time of every entry, even if the entry had to wait
+    for the applier. Each term needs its own estimate, because cluster time may be paused between
+    terms.
+    """
+
+    def __init__(self, monotonic_ms: Callable[[], int], wall_ms: Callable[[], int]) -> None:
+        self._monotonic_ms = monotonic_ms
+        self._wall_ms = wall_ms
+        self._min_delay_by_term: dict[int, tuple[int, int]] = {}
+        """For each term, the smallest observed delay and the time of that observation.
+
+        The delay is the monotonic time minus the cluster time.
+        """
+        self._offset_by_term: dict[int, int] = {}
+        """For each term, the difference between Unix time and cluster time."""
+        self._last_offset: int | None = None
+        self._current_offset = 0
+
+    def resume(self, term: int, cluster_ms: int, time_ms: int) -> None:
+        """Resume after a restart, given the last entry that already has a Unix time."""
+        offset = time_ms - cluster_ms
+        self._offset_by_term[term] = offset
+        self._last_offset = offset
+
+    def observe(self, term: int, cluster_ms: int, applied_at_ms: int) -> None:
+        """Record the monotonic time at which an entry was applied while the node was caught up."""
+        delay = applied_at_ms - cluster_ms
+        min_delay, seen_at_ms = self._min_delay_by_term.get(term, (delay, applied_at_ms))
+        if delay <= min_delay + CLOCK_DRIFT_MAX * (applied_at_ms - seen_at_ms):
+            self._min_delay_by_term[term] = (delay, applied_at_ms)
+
+    def update_offsets(self, cluster_ms: int) -> None:
+        """Update the offsets from the wall clock. `cluster_ms` is the current cluster time."""
+        self._current_offset = self._wall_ms() - cluster_ms
+        monotonic_to_unix_ms = self._wall_ms() - self._monotonic_ms()
+        for term, (delay, _) in self._min_delay_by_term.items():
+            self._offset_by_term[term] = delay + monotonic_to_unix_ms
+
+    def unix_time_ms(self, term: int, cluster_ms: int, proposal_id: bytes | None) -> int:
+        """Return the Unix time of the next entry in the log."""
+        offset = self._offset_by_term.get(term)
+        if offset is None:
+            offset = self._estimate_offset(cluster_ms, proposal_id)
+        self._last_offset = offset
+        return cluster_ms + offset
+
+    def _estimate_offset(self, cluster_ms: int, proposal_id: bytes | None) -> int:
+        """Estimate the offset of an entry from a term that this node did not observe.
+
+        A proposal id starts with a timestamp from the application process, whose clock may be
+        wrong. The true offset increases while cluster time is paused and never decreases, so the
+        estimate is clamped between the previous entry's offset and the current offset.
+        """
+        offset = self._current_offset
+        if proposal_id or self._last_offset is not None:
+            timestamp_bytes = (proposal_id or b"")[:PROPOSAL_TIMESTAMP_BYTES]
+            proposed_ms = int.from_bytes(timestamp_bytes) // 1_000_000
+            offset = min(proposed_ms - cluster_ms, offset)
+        if self._last_offset is not None:
+            offset = max(offset, self._last_offset)
+        return offset
+
+    def forget_before(self, term: int) -> None:
+        """Discard the estimates for all terms before `term`."""
+        old_terms = [known_term for known_term in self._offset_by_term if known_term < term]
+        for old_term in old_terms:
+            del self._offset_by_term[old_term]
+            self._min_delay_by_term.pop(old_term, None)

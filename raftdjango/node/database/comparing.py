@@ -7,7 +7,7 @@ another program writes to it or when a stale index is found. It remains suspect 
 comparison confirms that its rows are correct.
 
 If the digests differ, the node's role determines which side is considered correct. A member trusts
-the majority (`members/majority.py`), and a replica trusts its source (`replica/comparing.py`).
+the majority (`members/majority.py`), and a replica trusts its source (`replica/life_cycle.py`).
 """
 
 from __future__ import annotations

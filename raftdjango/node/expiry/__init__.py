@@ -1,8 +1,7 @@
 """Removes the copies of deleted data from a member's disk, even if the site never writes again.
 
-log.py             discards old log entries, on a schedule
+log.py             discards old log entries and undo backups, on a schedule
 schedule.py        stores that schedule
-restore_files.py   deletes expired undo backups, and what a killed restore has left
 unused_uploads.py  purges the chunks of deleted uploads
 
 The database file and its `-wal` file are the same on a replica, so they are handled elsewhere (see

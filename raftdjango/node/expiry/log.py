@@ -1,4 +1,4 @@
-"""Discards log entries once they are three to six days old, however small the log is.
+"""Discards log entries after three to six days, and the copies that restores leave behind.
 
 The log has every value that was ever written, and a quiet site would need years to reach the size
 at which the log is compacted. Each member therefore does the following at the end of each period:
@@ -19,20 +19,27 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.undo_backups import UNDO_BACKUP_DAYS, cutover_backups, undo_backups
 from raftdjango.formats.entries import Barrier
+from raftdjango.node.applier import remove_database
 from raftdjango.node.applier.outcomes import PRUNE_INTERVAL_ENTRIES
 from raftdjango.node.archiving.clock import unix_ms
 from raftdjango.node.context import Component
-from raftdjango.node.expiry.restore_files import remove_restore_files
 from raftdjango.node.expiry.schedule import Schedule, read_schedule, write_schedule
 from raftdjango.node.problems import Blocks
 from raftdjango.node.raft.proposals.pending import RequestFailure
 from raftdjango.node.tasks import offload
+from raftdjango.utils.files import unsynced
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
+    from raftdjango.node.context import Context
     from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
 
@@ -47,6 +54,8 @@ MEMBER_TIMEOUT_S = 3600.0
 Such a member is normally days behind. The delay protects a healthy member if this node's clock has
 jumped, or if the whole cluster is starting after a long outage.
 """
+
+DAY_S = 24 * 3600
 
 
 class LogExpiry(Component):
@@ -131,3 +140,29 @@ class LogExpiry(Component):
 
     async def _save(self, schedule: Schedule) -> None:
         await offload(write_schedule, self._state.directory, schedule)
+
+
+def remove_restore_files(context: Context, schedule: Schedule) -> None:
+    """Delete the expired undo backups, and any file that a killed restore was preparing."""
+    # An age is measured at the start of the period, so that a single jump of the clock deletes
+    # nothing. Earlier releases promised to keep their undo backups, so those age from the upgrade.
+    expired_before = schedule.period_began_at - UNDO_BACKUP_DAYS * DAY_S
+    backups = undo_backups(context.directory) | cutover_backups(context.database, context.name)
+    for path, made_at in backups.items():
+        if max(made_at, schedule.created_at) <= expired_before:
+            remove_database(path)
+    _remove_abandoned_restore(context.directory / layout.UPLOADS_DIR)
+
+
+def _remove_abandoned_restore(directory: Path) -> None:
+    import fcntl  # Imported locally because fcntl is not available on Windows.
+
+    path = directory / layout.PREPARED_RESTORE
+    if not path.exists():
+        return
+    with (
+        unsynced.open_file(directory / layout.RESTORE_LOCK, "ab") as lock,
+        suppress(BlockingIOError),
+    ):
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        remove_database(path)

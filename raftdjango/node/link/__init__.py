@@ -11,6 +11,5 @@ A node or a management command that needs a response makes a remote procedure ca
 defines the calls, and `remote.py` sends them.
 
 Batches and calls share the lower layers: `client.py` makes HTTP requests, `signing.py` signs and
-verifies them, `lookup.py` resolves host names, `timeouts.py` adapts timeouts to slow
-machines, and `http/` contains the server.
+verifies them, `timeouts.py` adapts timeouts to slow machines, and `http/` contains the server.
 """

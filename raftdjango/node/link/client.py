@@ -14,6 +14,7 @@ import asyncio
 import json
 import logging
 import os
+import socket
 import ssl
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -38,7 +39,6 @@ from raftdjango.formats.wire.releases import encrypts
 from raftdjango.node.link.direct import DirectAdapter, DirectSession, direct_socket
 from raftdjango.node.link.http.tls import describe_tls_error, is_plain_response
 from raftdjango.node.link.http.wire import CONNECTION_CLOSED, exchange
-from raftdjango.node.link.lookup import HostLookup
 from raftdjango.node.link.signing import RESPONSE_HEADER, release_of
 from raftdjango.node.link.sockets import disable_write_buffering, wrap_in_streams
 from raftdjango.node.link.stream import SILENT
@@ -98,6 +98,9 @@ RESPONSE_BYTES_MAX = 8 * 1024 * 1024
 """Maximum size of a response that the protocol allows."""
 UNKNOWN_ADDRESS = "The address of the node is not known."
 UNSTABLE_BOOT_ID = "The request failed because the node's boot id changed on every attempt."
+
+REFRESH_INTERVAL_S = 2.0
+"""Minimum interval between lookups of a host name. Connection attempts are far more frequent."""
 
 
 class CallFailed(OSError):
@@ -762,3 +765,46 @@ async def _connect(
             tcp_transport.abort()
             raise
     return reader, writer
+
+
+class HostLookup:
+    """The cached IP addresses of one host. Use it only on the event loop.
+
+    Only the first connection waits for the system resolver, which takes five seconds if the first
+    name server does not respond. Later connections use the cached result while it is refreshed in
+    the background, so they succeed even if all name servers are down.
+    """
+
+    def __init__(self, host: str, port: int) -> None:
+        self._host = host
+        self._port = port
+        self._addresses: list[Any] = []
+        self._error: OSError | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._refresh_at = float("-inf")
+
+    async def addresses(self) -> list[Any]:
+        """Return the cached addresses, or raise the latest error if no lookup has succeeded."""
+        loop = asyncio.get_running_loop()
+        if self._task is None and loop.time() >= self._refresh_at:
+            self._task = loop.create_task(self._resolve())
+        if not self._addresses and self._task is not None:
+            # Shield the lookup from cancellation, because the other lane may be waiting for it.
+            await asyncio.shield(self._task)
+        if not self._addresses and self._error is not None:
+            raise type(self._error)(*self._error.args)
+        return self._addresses
+
+    async def _resolve(self) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            self._addresses = await loop.getaddrinfo(
+                self._host, self._port, type=socket.SOCK_STREAM
+            )
+        except OSError as error:
+            self._error = error
+        except UnicodeError as error:  # A label in the host name is empty or too long.
+            self._error = socket.gaierror(socket.EAI_NONAME, str(error))
+        finally:
+            self._task = None
+            self._refresh_at = loop.time() + REFRESH_INTERVAL_S

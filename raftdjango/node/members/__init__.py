@@ -12,7 +12,6 @@ On the existing members:
     admission.py       defines the rules for admitting or rejecting a machine
     join_requests.py   handles join requests according to those rules
     changes.py         keeps the Raft membership in sync with the members table
-    change_order.py    chooses the order of those changes
     info_exchange.py   exchanges replication progress, addresses and format versions
     versions.py        compares the software versions of the machines
     plain_peers.py     rejects unencrypted peers once all members are able to encrypt

@@ -3,28 +3,31 @@
 Join requests (`join_requests.py`) and operators modify that table through ordinary log entries
 (`ChangeMember`). About once per second, the leader compares the table with the Raft membership and
 makes at most one change. A new machine receives the log as a learner and is promoted to a voter
-once it has caught up. `change_order.py` decides which change comes next.
+once it has caught up. `LeaderView` decides which change comes next.
 """
 
 from __future__ import annotations
 
 import logging
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftcore.changes import Promote, Remove
+from raftcore.changes import AddLearner, Demote, Promote, Remove
 from raftcore.errors import ChangeRefused, NotLeader
+from raftcore.quorum import majority
 from raftcore.types import Role
 from raftdjango.formats.entries import MEMBERS_FORMAT_VERSION, ChangeMember, MemberRole, member_name
+from raftdjango.formats.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S
 from raftdjango.formats.wire.peer_pb2 import LockMessage
 from raftdjango.node.context import Component
-from raftdjango.node.members.change_order import LeaderView
-from raftdjango.node.members.departures import Departures
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import run_periodically
 
 if TYPE_CHECKING:
-    from raftcore import MemberStatus, Status
+    from collections.abc import Iterator, Mapping
+
+    from raftcore import Membership, MemberStatus, Status
     from raftcore.changes import Change
     from raftdjango.conf import Settings
     from raftdjango.node.context import Handlers
@@ -32,6 +35,11 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
+
+SILENT_ROUNDS = 3
+"""After a DRAINING, this many messages must go unanswered, because a busy member may reply late."""
+NOTICE_LIFETIME_S = 6.0
+"""A member returns to service this long after the last DRAIN, in case its removal was postponed."""
 
 
 def contact_timeout_ms(settings: Settings) -> int:
@@ -142,3 +150,117 @@ class MembershipChanges(Component):
         if silence_ms is None:
             silence_ms = self._state.role_age_ms
         return silence_ms >= contact_timeout_ms(self._state.settings)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeaderView:
+    """The leader's view of the members. A slow member may be neither responsive nor lost.
+
+    The members table says what the membership should become, but Raft gets there one change at a
+    time, and any machine can fail in between. No intermediate membership may survive fewer failures
+    than both the first and the last. Therefore, the changes are made in this order:
+
+    1. Remove or demote the outgoing voters that are lost. They enlarge the majority without
+       contributing to it.
+    2. Add and remove learners, which does not affect the majority.
+    3. Promote learners, but only if writes would continue when the new voter fails.
+    4. Remove or demote the outgoing voters that are running, once no promotion is outstanding. An
+       even number of voters does not wait, because it survives as many failures with one voter
+       fewer. Waiting would make the majority depend on a machine that is about to be shut down.
+
+    The order depends only on the current state, so a new leader can continue where any earlier
+    leader stopped.
+    """
+
+    membership: Membership
+    wanted_roles: Mapping[str, MemberRole]
+    """The role of each member id in the members table."""
+    responsive_ids: frozenset[str]
+    """The members that can be relied on to commit a change."""
+    lost_ids: frozenset[str]
+    """The members that have stopped responding or have been replaced."""
+
+    def safe_changes(self) -> Iterator[Change]:
+        """Yield the candidates for the next change, in order of preference."""
+        voters = self.membership.voters
+        learners = self.membership.learners
+        incoming = self._with_role(MemberRole.VOTER) - voters
+        outgoing = self._with_role(MemberRole.LEAVING, MemberRole.OBSERVER) & voters
+        staying = self._with_role(MemberRole.VOTER, MemberRole.OBSERVER)
+
+        yield from self._retire(outgoing & self.lost_ids)
+        yield from map(AddLearner, sorted(staying - self.membership.members))
+        yield from map(Remove, sorted(self._with_role(MemberRole.LEAVING) & learners))
+        # A single voter is exempt, because its cluster could otherwise never grow.
+        if len(voters) == 1 or len(voters & self.responsive_ids) >= majority(len(voters) + 1):
+            yield from map(Promote, sorted(incoming & learners))
+        if not incoming or len(voters) % 2 == 0:
+            # A voter that is not responsive may have crashed just now, so it goes first.
+            yield from self._retire(outgoing - self.responsive_ids - self.lost_ids)
+            yield from self._retire(outgoing & self.responsive_ids)
+
+    def _with_role(self, *roles: MemberRole) -> set[str]:
+        return {member for member, role in self.wanted_roles.items() if role in roles}
+
+    def _retire(self, voters: set[str]) -> Iterator[Change]:
+        """Yield the removal or demotion of each voter without which a majority still responds."""
+        for voter in sorted(voters):
+            others = self.membership.voters - {voter}
+            if len(others & self.responsive_ids) >= majority(len(others)):
+                is_leaving = self.wanted_roles[voter] is MemberRole.LEAVING
+                yield Remove(voter) if is_leaving else Demote(voter)
+
+
+@dataclass(slots=True)
+class _Departure:
+    member: str
+    started_at: float
+    checked_at: float
+    rounds_left: int = 1
+
+
+class Departures:
+    """The leader's and the departing member's sides of the exchange, for one group.
+
+    A removed member can no longer commit, so it must drain first (see `write_lock/drain.py`). The
+    member cannot tell when to begin, because its removal may wait a long time for another machine's
+    promotion. The leader therefore sends DRAIN once a second when the removal is due, and proceeds
+    as soon as the member no longer responds with DRAINING.
+    """
+
+    def __init__(self, state: GroupState) -> None:
+        self._state = state
+        self._departure: _Departure | None = None
+
+    def drain(self, member: str) -> bool:
+        """Ask a member to drain, and return whether it can be removed. Call this once a second."""
+        now = self._state.now()
+        departure = self._departure
+        if (
+            departure is None
+            or departure.member != member
+            or now - departure.checked_at > NOTICE_LIFETIME_S
+        ):
+            departure = _Departure(member, started_at=now, checked_at=now)
+            self._departure = departure
+        is_drained = departure.rounds_left <= 0
+        departure.rounds_left -= 1
+        departure.checked_at = now
+        self._send(member, LockMessage.DRAIN)
+        return is_drained or now - departure.started_at >= LOCK_DRAIN_TIMEOUT_S
+
+    def on_message(self, sender: str, message: LockMessage) -> None:
+        """Handle a DRAIN or DRAINING message."""
+        if message.kind == LockMessage.DRAIN:
+            drain = self._state.process.drain
+            drain.begin(until=self._state.now() + NOTICE_LIFETIME_S)
+            if not drain.is_complete():
+                self._send(sender, LockMessage.DRAINING)
+        elif self._departure is not None and self._departure.member == sender:
+            self._departure.rounds_left = SILENT_ROUNDS
+
+    def _send(self, to: str, kind: LockMessage.Kind) -> None:
+        if to == self._state.node_id:
+            self.on_message(to, LockMessage(kind=kind))
+        else:
+            self._state.transport.send(to, LockMessage(kind=kind))

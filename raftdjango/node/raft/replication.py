@@ -68,7 +68,7 @@ FREE_SPACE_CHECK_INTERVAL_S = 5.0
 LOG_THREAD_TIMEOUT_S = 5.0
 """Maximum time to wait for the log thread to finish writing when the group is closed."""
 _REMOVAL_KINDS = (LockMessage.DRAIN, LockMessage.DRAINING)
-"""The kinds of lock messages that `members/departures.py` handles."""
+"""The kinds of lock messages that `members/changes.py` handles."""
 _PERIODIC_TYPES = (MemberInfo, MemberReport)
 """Apart from Raft's messages, the types that an idle group exchanges."""
 

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
+from collections import deque
 from functools import partial
+from tempfile import TemporaryFile
 from typing import TYPE_CHECKING, Protocol
 
+from raftdjango.formats.data_dir import layout
+from raftdjango.formats.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
 from raftdjango.formats.data_dir.divergence_marker import read_marker
 from raftdjango.formats.entries import FORMAT_VERSION
-from raftdjango.formats.wire.replica_pb2 import Follow, Frame, SourceInfo
+from raftdjango.formats.wire.replica_pb2 import Entries, Follow, Frame, SourceInfo
 from raftdjango.node.context import Component
 from raftdjango.node.database.installing import Download, SnapshotUnconfirmed, partial_snapshots
 from raftdjango.node.errors import SnapshotNeeded
@@ -19,16 +24,16 @@ from raftdjango.node.link.signing import Signer
 from raftdjango.node.problems import with_reason
 from raftdjango.node.replica.applied import decode_entries, flow_control_bytes
 from raftdjango.node.replica.channel import REPLICA, WINDOW_BYTES
-from raftdjango.node.replica.clusters import Lineage
-from raftdjango.node.replica.spool import Spool
 from raftdjango.node.replica.state import describe_source_failure
 from raftdjango.node.replica.uplink import SourceLost, Uplink
+from raftdjango.utils.advice import instruction
+from raftdjango.utils.files import durable
 from raftdjango.utils.files.transfer import CorruptedInTransit
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+    from pathlib import Path
 
-    from raftdjango.formats.wire.replica_pb2 import Entries
     from raftdjango.node.replica.relay import Relay
     from raftdjango.node.replica.state import ReplicaState
 
@@ -47,6 +52,11 @@ REJECTION_REASONS = {
     SourceInfo.BEHIND: "The source is behind this replica.",
     SourceInfo.FORKED: "The source's entries differ from those that this replica has applied.",
 }
+
+_SWITCH_ADVICE = (
+    f"To follow the source's cluster, stop the replica, {instruction('set-aside', '--all')}, and "
+    "start the replica again."
+)
 
 
 class FollowerOwner(Protocol):
@@ -409,3 +419,84 @@ class Follower(Component):
         if self._state.fault != fault:
             logger.error("Group %s has stopped applying entries. %s", self._state.name, fault)
         self._state.fault = fault
+
+
+class Spool:
+    """A queue of `Entries` messages that is backed by an anonymous temporary file.
+
+    The entries are stored on the replica's disk so that the source does not have to retain its log
+    for the duration of a slow download.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._file = TemporaryFile(dir=directory)  # noqa: SIM115 - closed by `close`
+        self._sizes: deque[int] = deque()
+        self._read_offset = 0
+
+    def __len__(self) -> int:
+        return len(self._sizes)
+
+    def add(self, entries: Entries) -> None:
+        """Append a message to the queue. Raise `OSError` if it cannot be written."""
+        data = entries.SerializeToString()
+        self._file.write(data)
+        self._file.flush()
+        self._sizes.append(len(data))
+
+    def pop(self) -> Entries:
+        """Remove and return the oldest message."""
+        size = self._sizes.popleft()
+        data = os.pread(self._file.fileno(), size, self._read_offset)
+        self._read_offset += size
+        return Entries.FromString(data)
+
+    def close(self) -> None:
+        """Close the temporary file, which frees its disk space."""
+        self._file.close()
+
+
+class Lineage:
+    """A persistent record of the clusters that a replica has left.
+
+    A replica may follow its own cluster, or a successor created by `raftctl recover`.
+    After switching to a recovered cluster, the replica never returns to the previous cluster,
+    because any members of that cluster that come back online have outdated data.
+    """
+
+    def __init__(self, group_dir: Path) -> None:
+        self._path = group_dir / layout.FORMER_CLUSTERS
+        self._former_ids = set(self._path.read_text().split()) if self._path.exists() else set()
+
+    def has_left(self, cluster_id: bytes) -> bool:
+        """Return whether the replica has switched from the given cluster to a recovered cluster."""
+        return cluster_id.hex() in self._former_ids
+
+    def leave(self, cluster_id: bytes) -> None:
+        """Record that the replica must never follow the given cluster again."""
+        self._former_ids.add(cluster_id.hex())
+        text = "".join(f"{former_id}\n" for former_id in sorted(self._former_ids))
+        durable.write_atomically(self._path, text)
+
+    def rejection_reason(self, own_id: bytes | None, source_id: bytes) -> str | None:
+        """Return the reason why the replica must not follow a source, or None if it may.
+
+        `own_id` and `source_id` are the cluster ids of the replica and of the source.
+        """
+        if self.has_left(source_id):
+            return (
+                f"The source belongs to cluster {source_id.hex()}, but this replica has already "
+                f"switched from that cluster to a recovered cluster. {_SWITCH_ADVICE}"
+            )
+        if not own_id or not source_id or own_id == source_id:
+            return None
+        if own_id[-ORIGIN_BYTES:] != source_id[-ORIGIN_BYTES:]:
+            return (
+                f"The source belongs to cluster {source_id.hex()}, but this replica belongs to "
+                f"cluster {own_id.hex()}. {_SWITCH_ADVICE}"
+            )
+        if recovery_count(source_id) <= recovery_count(own_id):
+            return (
+                f"The source belongs to cluster {source_id.hex()}, which was not recovered from "
+                f"this replica's cluster ({own_id.hex()}). {_SWITCH_ADVICE}"
+            )
+        return None

@@ -6,20 +6,25 @@ are all preserved when the database is reopened.
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftdjango.backends.node_client import proposal_ids
+from raftdjango.formats.entries import Command, Compare, encode_command
 from raftdjango.formats.system_tables.changes import ALL_TABLES
+from raftdjango.formats.wire.application_pb2 import Propose, Request
 from raftdjango.formats.wire.replica_pb2 import SourceInfo
 from raftdjango.node.context import Components
+from raftdjango.node.database.comparing import POLL_INTERVAL_S, Comparer, fetch_digests
 from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.errors import StartupError
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.limits import DRAIN_TIMEOUT_S
 from raftdjango.node.problems import Blocks
 from raftdjango.node.replica.applied import RecentEntries
-from raftdjango.node.replica.comparing import ReplicaComparer
 from raftdjango.node.replica.database import ReplicaDatabase, replace_database
 from raftdjango.node.replica.follower import Follower
 from raftdjango.node.replica.relay import Relay
@@ -27,6 +32,7 @@ from raftdjango.node.replica.source import Source, replica_call_handlers
 from raftdjango.node.replica.state import ReplicaState
 from raftdjango.node.replica.tree.exchange import TreeExchange
 from raftdjango.node.replica.tree.source_selector import ReplicaInfo
+from raftdjango.node.replica.uplink import SourceLost
 from raftdjango.node.status.readiness import Readiness, not_ready_reason
 from raftdjango.node.status.slowness import SlownessMonitor
 from raftdjango.node.status.summary import replica_health
@@ -38,8 +44,13 @@ if TYPE_CHECKING:
     from raftdjango.formats.entries.feed import FeedEntry
     from raftdjango.formats.wire.status import Status
     from raftdjango.node.app_socket.server import Responder, Session
+    from raftdjango.node.applier.digests import Digests
     from raftdjango.node.context import Handlers
+    from raftdjango.node.database.corruption import CorruptionMonitor
+    from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.errors import SnapshotNeeded
+
+PROPOSAL_TIMEOUT_MS = 10_000
 
 
 class Replica(LifeCycle[ReplicaState]):
@@ -251,3 +262,54 @@ class Replica(LifeCycle[ReplicaState]):
         if configured_urls.isdisjoint(recorded_members.values()):
             return configured_members
         return recorded_members
+
+
+class ReplicaComparer(Comparer):
+    """Compares a replica's digests with its source's digests at each `Compare` entry.
+
+    A source returns its digests only after its own comparison has confirmed them. A mismatch
+    therefore means that the replica has diverged and must replace its database with a snapshot.
+    """
+
+    def __init__(
+        self,
+        state: ReplicaState,
+        database: LocalDatabase,
+        corruption_monitor: CorruptionMonitor,
+        relay: Relay,
+    ) -> None:
+        super().__init__(state, database, corruption_monitor)
+        self._state = state
+        self._relay = relay
+
+    def propose(self) -> bool:
+        proposal_id = proposal_ids.next()
+        deadline_ms = self._state.cluster_time_ms() + PROPOSAL_TIMEOUT_MS
+        command = Command(proposal_id, deadline_ms, Compare())
+        propose = Propose(proposal_id=proposal_id, command=encode_command(command))
+        self._relay.send_internal(Request(timeout_ms=PROPOSAL_TIMEOUT_MS, propose=propose))
+        return self._state.link is not None
+
+    async def _find_diverged_tables(self, index: int, own_digests: Digests) -> list[str]:
+        state = self._state
+        digest_deadline = self._new_deadline()
+        retry_until = state.now() + digest_deadline.timeout_s
+        while state.now() < retry_until:
+            if state.link is not None:
+                with suppress(SourceLost):  # Retry with the next source.
+                    source_digests = await fetch_digests(state.link, index, digest_deadline)
+                    differences = own_digests.items() ^ source_digests.items()
+                    return sorted({table for table, _ in differences})
+            await asyncio.sleep(POLL_INTERVAL_S)
+        raise OSError("Timed out waiting for digests from the replica's source.")
+
+    def _mark_suspect(self, applied_index: int, warning: str) -> None:
+        # If a snapshot is already needed, the divergence marker may contain the reason and must not
+        # be overwritten.
+        if not self._state.snapshot_needed:
+            super()._mark_suspect(applied_index, warning)
+
+    def _on_diverged(self, tables: str) -> None:
+        self._state.mark_diverged(
+            f"The replica's database has diverged from the cluster in these tables: {tables}."
+        )

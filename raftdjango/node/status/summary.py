@@ -339,7 +339,7 @@ class _Cluster:
         problem = self._create_problem(ProblemKind.AWAITS_VOTE, machine=name)
         staying = [member for member in self._voters if member.get("wanted") != "leaving"]
         down = [member["id"] for member in staying if member["state"] == MemberState.DOWN]
-        # The leader applies the same rule (see `members/change_order.py`).
+        # The leader applies the same rule (see `members/changes.py`).
         is_safe = len(staying) - len(down) >= majority(len(staying) + 1)
         if is_safe or not down or not can_commit:
             return problem

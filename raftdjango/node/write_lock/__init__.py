@@ -1,8 +1,7 @@
 """The cluster-wide write lock and row locks.
 
 * `leader.py` grants the locks.
-* `rows.py` is the leader's table of row locks.
-* `witness.py` remembers row locks on the other voters, for use after an election.
+* `rows.py` is the leader's table of row locks, and the other voters' record of them.
 * `node.py` requests locks from the leader on behalf of one machine's application processes.
 * `drain.py` lets the holders of locks finish before their raftnode stops.
 * `fairness.py` limits how long and how often a slow machine may delay the other machines.

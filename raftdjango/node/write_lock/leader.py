@@ -25,7 +25,7 @@ that changes another transaction's locked rows waits for them, unless that would
 
 Locks exist only in memory. The leader revokes the write lock of a node that stops confirming it.
 After an election, each node reports the locks that its application processes hold, and the new
-leader defers lock requests until it has those reports. `witness.py` stands in for missing reports.
+leader defers lock requests until it has those reports. `rows.py` stands in for missing reports.
 """
 
 from __future__ import annotations
@@ -52,8 +52,7 @@ from raftdjango.formats.wire.lock_limits import (
 )
 from raftdjango.formats.wire.peer_pb2 import LockMessage
 from raftdjango.formats.wire.placement import NotAppended
-from raftdjango.node.write_lock.rows import RowLocks, RowsResult
-from raftdjango.node.write_lock.witness import Witness
+from raftdjango.node.write_lock.rows import RowLocks, RowsResult, Witness
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -1,4 +1,4 @@
-"""The leader's table of row locks, independent of clocks, nodes and messages.
+"""The tables of row locks: the leader's own, and the one that other voters keep for an election.
 
 A request waits for all transactions that hold, or are already waiting for, any of the same rows.
 A request that would cause a deadlock is rejected, so at least one transaction can always proceed.
@@ -12,15 +12,19 @@ search is needed only if a transaction that already holds rows requests a conten
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
+from dataclasses import dataclass, field
 from enum import Enum
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from raftdjango.formats.entries import WaitPolicy
 from raftdjango.formats.entries.locked_rows import PackedRowId, written_rows
+from raftdjango.formats.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from raftdjango.formats.wire.peer_pb2 import LockMessage
 
 
 class RowsResult(Enum):
@@ -230,3 +234,55 @@ class RowLocks:
             for waiter in reversed(overtaken):
                 queue.move_to_end(waiter)
         return RowsResult.WAITING
+
+
+@dataclass(slots=True)
+class WitnessedRows:
+    """The row locks of one transaction, as its node last announced them."""
+
+    node_id: str = ""
+    renewed_at: float = 0.0
+    reports: dict[tuple[bytes, tuple[int, ...]], LockMessage] = field(default_factory=dict)
+    """The RECLAIM messages, keyed by their rows because renewals repeat them."""
+
+
+class Witness:
+    """The announced row locks of one group. Times are monotonic seconds.
+
+    A new leader rebuilds its table of row locks from the nodes' reports. A node that is paused,
+    partitioned or restarting cannot report, and that node is often the previous leader. Each node
+    therefore sends its renewals to all voters, and a new leader uses the latest renewals in place
+    of the missing reports.
+
+    Nothing is acknowledged or stored, so granting a lock never waits for the witnesses.
+    """
+
+    def __init__(self) -> None:
+        self._rows_by_token: dict[bytes, WitnessedRows] = {}
+        """The transactions in the order of their last renewals."""
+
+    def record(self, sender: str, report: LockMessage, now: float) -> None:
+        """Record a renewal of row locks."""
+        self.forget(report.previous_token)
+        rows = self._rows_by_token.pop(report.token, None) or WitnessedRows()
+        rows.node_id = sender
+        rows.renewed_at = now
+        rows.reports[report.rows, tuple(report.unavailable_positions)] = report
+        self._rows_by_token[report.token] = rows
+
+    def forget(self, token: bytes) -> None:
+        """Forget a transaction that has ended."""
+        self._rows_by_token.pop(token, None)
+
+    def expire(self, now: float) -> None:
+        """Forget the row locks that have not been renewed in time."""
+        while self._rows_by_token:
+            token, rows = next(iter(self._rows_by_token.items()))
+            if now - rows.renewed_at < ROW_LOCK_TIMEOUT_S:
+                break
+            del self._rows_by_token[token]
+
+    def unexpired(self, now: float) -> list[tuple[bytes, WitnessedRows]]:
+        """Return the tokens and their row locks, starting with the most recently renewed."""
+        self.expire(now)
+        return list(reversed(self._rows_by_token.items()))

@@ -1,0 +1,1 @@
+"""The raftnode's HTTP endpoints, for its peers and for monitoring."""

@@ -1,4 +1,4 @@
-"""Authentication for the raftnode's HTTP endpoints.
+"""Authentication and access control for the raftnode's HTTP endpoints.
 
 Peers sign their requests, monitoring clients send a bearer token, and operators log in with their
 user account in the Django project, which a child process checks (see `login_process.py`).
@@ -12,7 +12,8 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, cast
 
 from rest_framework.authentication import BasicAuthentication, get_authorization_header
-from rest_framework.exceptions import AuthenticationFailed, Throttled
+from rest_framework.exceptions import AuthenticationFailed, NotAuthenticated, Throttled
+from rest_framework.permissions import BasePermission
 
 from raftdjango.node.errors import MustJoin
 from raftdjango.node.link.http.login_process import Login, Outcome
@@ -184,3 +185,26 @@ class StaffOrPeerAuthentication(StaffAuthentication):
         group = find_group(http_request, request.parser_context["kwargs"]["group"])
         envelope = server.on_loop(lambda: verify(http_request, group.state.transport))
         return PeerUser(envelope.sender.node_id), envelope
+
+
+class IsStaffOrPeer(BasePermission):
+    """Allows peers, monitoring clients and staff users, or any client if the node has no secret.
+
+    A node without a secret listens only on the loopback interface, and its `messages` endpoint
+    already trusts every local client. Requiring a password for reads would add no protection, and
+    would force developers to create a user before they could view the status.
+    """
+
+    message = (
+        "This endpoint is available only to staff users, peer nodes and clients that provide the "
+        "MONITORING_TOKEN."
+    )
+
+    def has_permission(self, request: Request, view: Any) -> bool:
+        """Return whether the client may read the node's status."""
+        if not request.META[REQUEST_KEY].settings.secret:
+            return True
+        user = request.user
+        if user is None:
+            raise NotAuthenticated(self.message)
+        return isinstance(user, PeerUser | Monitor) or bool(user.is_staff)

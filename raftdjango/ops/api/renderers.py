@@ -1,11 +1,17 @@
-"""Renderers for the response formats of the endpoints."""
+"""The response formats of the endpoints: their renderers, and the choice of a renderer."""
 
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from rest_framework.negotiation import BaseContentNegotiation
 from rest_framework.renderers import BaseRenderer
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rest_framework.request import Request
 
 
 class PlainJSONRenderer(BaseRenderer):
@@ -41,3 +47,17 @@ class TextRenderer(BatchRenderer):
 
     media_type = "text/plain; version=0.0.4; charset=utf-8"
     format = "txt"
+
+
+class SingleFormatNegotiation(BaseContentNegotiation):
+    """Selects an endpoint's only renderer, regardless of the `Accept` header."""
+
+    def select_renderer(
+        self,
+        request: Request,
+        renderers: Iterable[BaseRenderer],
+        format_suffix: str | None = None,
+    ) -> Any:
+        """Return the first renderer and its media type."""
+        renderer = next(iter(renderers))
+        return renderer, renderer.media_type

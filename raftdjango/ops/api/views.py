@@ -23,8 +23,10 @@ from raftdjango.node.link.client import CONTENT_TYPE, NO_STREAM, PROCESS_HEADER,
 from raftdjango.node.link.http.server import REQUEST_KEY, UpgradeResponse
 from raftdjango.node.link.roster import PeerRejected
 from raftdjango.node.link.signing import RESPONSE_HEADER, SCHEME, StaleBoot
+from raftdjango.node.status.site_checks import reported_problems
 from raftdjango.ops.api import metrics
 from raftdjango.ops.api.authentication import (
+    IsStaffOrPeer,
     StaffAuthentication,
     StaffOrPeerAuthentication,
     find_group,
@@ -33,15 +35,19 @@ from raftdjango.ops.api.authentication import (
     verify,
 )
 from raftdjango.ops.api.errors import RequestRejected, error_body, error_response
-from raftdjango.ops.api.negotiation import SingleFormatNegotiation
-from raftdjango.ops.api.permissions import IsStaffOrPeer
-from raftdjango.ops.api.renderers import BatchRenderer, PlainJSONRenderer, TextRenderer
-from raftdjango.ops.api.site import recorded_site
+from raftdjango.ops.api.renderers import (
+    BatchRenderer,
+    PlainJSONRenderer,
+    SingleFormatNegotiation,
+    TextRenderer,
+)
+from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.queues import queues_by_group
-from raftdjango.ops.health.site_health import to_json
+from raftdjango.ops.health.site_health import add_problems, to_json
+from raftdjango.ops.health.site_view import build_site_view
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from django.http import HttpRequest, HttpResponseBase
     from rest_framework.authentication import BaseAuthentication
@@ -55,6 +61,7 @@ if TYPE_CHECKING:
     from raftdjango.node.link.signing import Envelope
     from raftdjango.node.link.transport import Transport
     from raftdjango.node.replica.source import Source
+    from raftdjango.ops.health.site_view import SiteView
 
 
 class EndpointView(APIView):
@@ -319,3 +326,12 @@ def _first_warning(groups: dict[str, Status]) -> object | None:
             if warning := status.get(key):
                 return warning
     return None
+
+
+def recorded_site(groups: Mapping[str, Status]) -> SiteView | None:
+    """Return the view of the site, or None if this node is a replica or has no open database."""
+    if not any("checks" in status for status in groups.values()):
+        return None
+    overviews = [Overview(group, status, status["node"]) for group, status in groups.items()]
+    problems = sorted(reported_problems(groups.values()), key=lambda problem: problem.kind.value)
+    return add_problems(build_site_view(overviews), problems)

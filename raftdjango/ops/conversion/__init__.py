@@ -11,7 +11,6 @@ This package runs with the project's old settings, so it must work without raftd
     tables.py       decides which tables are copied, and reports the data that is not
     rows.py         copies a table, and compares each stored value with the original
     columns.py      translates the values of one column
-    differences.py  reports the constraints and queries that behave differently on SQLite
 """
 
 from raftdjango.ops.conversion.convert import copy_to_sqlite, inspect_source

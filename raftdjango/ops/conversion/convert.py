@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING
 
 from django import db
 
-from raftdjango.ops.conversion.differences import describe_differences
 from raftdjango.ops.conversion.migrating import build_schema
-from raftdjango.ops.conversion.report import Report, count_of, describe_error
+from raftdjango.ops.conversion.report import Report, count_of, describe_differences, describe_error
 from raftdjango.ops.conversion.rows import TableCopier
 from raftdjango.ops.conversion.source import open_snapshot
 from raftdjango.ops.conversion.tables import choose_tables, project_errors

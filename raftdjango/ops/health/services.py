@@ -7,15 +7,16 @@ import subprocess
 import time
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import filterfalse
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from django.apps import apps
 from django.conf import settings
 from django.db import Error
 from django.template.defaultfilters import pluralize
+from django.utils import timezone
 
 from raftdjango.conf import SERVICE_VARIABLE, get_settings, is_shard, model_aliases
 from raftdjango.formats.wire.status import Health
@@ -28,16 +29,15 @@ from raftdjango.node.status import site_checks
 from raftdjango.node.status.summary import join_names
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS, is_locked, lock_name
 from raftdjango.ops.health.activity import get_activity
-from raftdjango.ops.health.queues import count_dead_letters, count_queues
+from raftdjango.ops.health.queues import Queue, count_dead_letters, count_queues, queued_tasks
 from raftdjango.ops.health.release_fit import find_release_problems
-from raftdjango.ops.health.untaken_tasks import find_untaken_tasks
 from raftdjango.settings.deploy import deploy_settings
 from raftdjango.utils.advice import instruction
+from raftdjango.utils.polling import polling
 from raftdjango.utils.wall_clock import wall_time
 from raftdjango.utils.wording import format_duration
 
 if TYPE_CHECKING:
-    from raftdjango.ops.health.queues import Queue
     from raftdjango.ops.health.site_view import SiteView
 
 SYSTEMCTL_TIMEOUT_S = 5
@@ -59,6 +59,10 @@ STANDARD_UNITS = (
 
 Findings = list[Problem] | None
 """The problems that a check has found, or None if the check cannot tell at present."""
+
+OVERDUE_S = 300
+RENEWAL_TIMEOUT_S = 5.0
+"""More than twice the interval at which a worker renews its lease."""
 
 
 def _site_name() -> str:
@@ -380,3 +384,41 @@ def check_coverage(site: SiteView) -> Findings:
     if not unchecked or not _site_name():
         return []
     return [Problem.create(ProblemKind.UNCHECKED, peer=join_names(sorted(unchecked)))]
+
+
+class UntakenTasks(NamedTuple):
+    """The queues that have overdue tasks, and from which no worker holds a task."""
+
+    queues: list[Queue]
+    has_busy_worker: bool = False
+    """Whether a worker is busy with other queues, and may turn to these queues later."""
+
+
+def find_untaken_tasks(alias: str) -> UntakenTasks:
+    """Inspect one database. This may take a few seconds if it has overdue tasks.
+
+    The age of a task does not tell a missing worker from a busy one, and idle workers write
+    nothing. But a worker fetches from its queues in turn until it has reached its prefetch limit.
+    So a worker that leaves a task waiting for minutes must itself hold tasks that are about as old.
+    A worker that has died holds tasks too, but does not renew its lease.
+    """
+    overdue = [queue for queue in count_queues(alias) if queue.age_s > OVERDUE_S]
+    if not overdue or not _has_live_holder(alias):
+        return UntakenTasks(overdue)
+    tasks = queued_tasks(alias)
+    state = tasks.model.State
+    held = tasks.filter(state__in=[state.TAKEN, state.RUNNING, state.STARTING])
+    consumed = set(held.values_list("queue", flat=True))
+    old_tasks = held.filter(due_at__lt=timezone.now() - timedelta(seconds=OVERDUE_S / 2))
+    # Count again, because the workers may have emptied a queue in the meantime.
+    untaken = [queue for queue in count_queues(alias) if queue.name not in consumed]
+    return UntakenTasks([queue for queue in untaken if queue.age_s > OVERDUE_S], old_tasks.exists())
+
+
+def _has_live_holder(alias: str) -> bool:
+    """Return whether any worker maintains the leases, and so requeues dead workers' tasks."""
+    leases = apps.get_model("raftdjango_celery", "WorkerLease").objects.using(alias)
+    before = set(leases.values_list())
+    return bool(before) and any(
+        set(leases.values_list()) != before for _ in polling(RENEWAL_TIMEOUT_S)
+    )

@@ -29,7 +29,6 @@ These modules are used after the confirmation:
     pending.py          uploads a file to the members and commits the entry that installs it
     undo.py             creates the undo point, about which `undo_steps.py` informs the operator
     caches.py           empties the caches that are in other databases
-    interference.py     detects the tasks and deletions of a site that has not been paused
     outcome.py          tells the other machines whether they may resume the site
 
 `rows.py` plans and carries out `--missing-rows`. `rehearsal.py` is the regular test of a restore.

@@ -3,7 +3,7 @@
 1. `journal.py` replays each database and records the writes since the change.
 2. `collecting.py` derives each row's net effect, and looks for later writes to it.
 3. `dependencies.py` checks the references, and relates the rows that need each other.
-4. `selection.py` narrows the plan to some models.
+4. `Selection` narrows the plan to some models.
 5. `trial.py` lets SQLite check the constraints. Conflicts spread, until a trial succeeds.
 
 `applying.py` then sends the statements of that trial to the cluster.
@@ -13,35 +13,39 @@ from __future__ import annotations
 
 import hashlib
 import sqlite3
+from collections import defaultdict
 from contextlib import ExitStack, closing, contextmanager
 from functools import cache, reduce
-from itertools import count
+from itertools import count, product
 from typing import TYPE_CHECKING, Any
 
+from django.apps import apps
+from django.core.files.storage import FileSystemStorage
 from django.utils.translation import gettext
 
 from raftdjango.formats.sql.schema import fold_case, unique_indexes
 from raftdjango.formats.system_tables.changes import ALL_TABLES
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.paths import scratch_directory
-from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.history.changes import ChangeKind
+from raftdjango.ops.history.naming import TableNames
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.ops.history.window import current_timeline
+from raftdjango.ops.missing_rows.files import modification_time_ms
 from raftdjango.ops.missing_rows.trees import find_trees
 from raftdjango.ops.undo import conflicts
 from raftdjango.ops.undo.applying import apply_plan
 from raftdjango.ops.undo.collecting import Collector, leave_unrecorded_table
 from raftdjango.ops.undo.dependencies import Dependencies
 from raftdjango.ops.undo.journal import Journal
-from raftdjango.ops.undo.outside_files import OutsideFiles
-from raftdjango.ops.undo.references import auto_now_columns, find_references
-from raftdjango.ops.undo.rows import Counts, Step
+from raftdjango.ops.undo.references import auto_now_columns, file_fields, find_references
+from raftdjango.ops.undo.rows import Action, Conflict, Counts, Reason, Step
 from raftdjango.ops.undo.scope import Scope, not_undoable
-from raftdjango.ops.undo.selection import Selection
 from raftdjango.ops.undo.store import Store
 from raftdjango.ops.undo.trial import Trial
 from raftdjango.ops.undo.undone import EffectiveWrites
+from raftdjango.storage.backend import bucket_of
 from raftdjango.storage.tables import FILE_TABLE
 from raftdjango.utils.files.progress import no_progress
 
@@ -53,7 +57,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.history.changes import Change
     from raftdjango.ops.undo.applying import UndoResult
     from raftdjango.ops.undo.journal import StepProgress
-    from raftdjango.ops.undo.rows import Conflict, Row
+    from raftdjango.ops.undo.rows import Row
     from raftdjango.utils.files.progress import ProgressCallback
 
 RETRACING_TRIALS_MAX = 20
@@ -331,4 +335,120 @@ def _reporting_scratch_errors(directory: Path) -> Iterator[None]:
         raise OperationAborted(
             gettext("Could not process the temporary databases in %(path)s: %(error)s.")
             % {"path": directory, "error": error}
+        ) from error
+
+
+class Selection:
+    """Some models, or tables without a model."""
+
+    def __init__(self, labels: Iterable[str], other_tables: Collection[str]) -> None:
+        """Raise `UsageError` if a label is neither a model, nor a model's table or another one."""
+        self._tables: set[str] = set()
+        self._shared_tables: dict[str, list[tuple[str, str]]] = defaultdict(list)
+        """The inherited tables, with the column that has an object's key and the model's table."""
+        names = TableNames()
+        for label in labels:
+            if model := _find_model(label) or names.model(label):
+                self._add_model(model._meta.concrete_model)
+            elif fold_case(label) in other_tables:
+                self._tables.add(fold_case(label))
+            else:
+                raise UsageError(
+                    gettext(
+                        "There is no model or table %(label)r. Use a model's label, such as "
+                        "shop.Order."
+                    )
+                    % {"label": label}
+                )
+
+    def _add_model(self, model: Any) -> None:
+        for subclass in apps.get_models():
+            if issubclass(subclass, model):
+                self._tables.add(_table(subclass))
+                self._tables.update(table for table, _ in _link_tables(subclass))
+        for parent in model._meta.get_parent_list():
+            for table, column in [(_table(parent), parent._meta.pk.column), *_link_tables(parent)]:
+                self._shared_tables[table].append((column, _table(model)))
+
+    def numbers(self, store: Store, journals: Mapping[str, Journal]) -> Iterator[int]:
+        """Yield the selected rows, without those that they select in turn."""
+        for alias, table in store.tables():
+            if table in self._tables or table in self._shared_tables:
+                for item in store.items(alias, table):
+                    if table in self._tables or self._is_of_subclass(item.row, journals[alias]):
+                        yield item.number
+
+    def _is_of_subclass(self, row: Row, journal: Journal) -> bool:
+        values = (row.before if row.action is Action.RESTORE else row.now) or {}
+        return any(
+            journal.row(journal.tables[subclass], (values.get(column),))
+            for column, subclass in self._shared_tables[row.id.table]
+            if subclass in journal.tables
+        )
+
+
+def _link_tables(model: Any) -> Iterator[tuple[str, str]]:
+    """Yield the tables of a model's own many-to-many fields, each with its column for the model."""
+    for field in model._meta.local_many_to_many:
+        through = field.remote_field.through
+        if through and through._meta.auto_created:
+            yield _table(through), field.m2m_column_name()
+
+
+def _find_model(label: str) -> Any:
+    try:
+        return apps.get_model(label)
+    except (LookupError, ValueError):
+        return None
+
+
+def _table(model: Any) -> str:
+    return fold_case(model._meta.db_table)
+
+
+class OutsideFiles:
+    """The files in all storages other than `ReplicatedStorage`.
+
+    A row stores only the name of its file, and a later upload can take that name. The log knows
+    nothing about the files on a disk or in a bucket, so their modification time has to tell.
+    """
+
+    def __init__(self) -> None:
+        self._remote_times: dict[tuple[object, str], int | None] = {}
+        """Each remote file is looked up once, because a plan is made again under the write lock."""
+
+    def leave_replaced(self, store: Store, since_ms: int) -> None:
+        """Record a conflict for each row whose earlier file has been written since a time."""
+        for (alias, table), (field_table, field) in product(store.tables(), file_fields()):
+            if table != field_table or bucket_of(field.storage):
+                continue
+            for number, row, *_ in store.items(alias, table):
+                name = (row.before or {}).get(field.column)
+                is_own_file = isinstance(name, str) and name not in ("", field.default)
+                if is_own_file and (self.time_ms(field, str(name)) or 0) > since_ms:
+                    store.leave(number, Conflict(row.id, Reason.FILE_REPLACED, (field.column,)))
+
+    def time_ms(self, field: Any, name: str) -> int | None:
+        """Return a file's modification time, None if it is missing, or 0 if the time is unknown."""
+        if isinstance(field.storage, FileSystemStorage):
+            return modification_time_ms(field.storage, name)
+        if (field, name) not in self._remote_times:
+            self._remote_times[field, name] = _ask_storage(field, name)
+        return self._remote_times[field, name]
+
+
+def _ask_storage(field: Any, name: str) -> int | None:
+    try:
+        if not field.storage.exists(name):
+            return None
+        return int(field.storage.get_modified_time(name).timestamp() * 1000)
+    except NotImplementedError:
+        return 0
+    except Exception as error:  # Each storage has its own exceptions.
+        raise OperationAborted(
+            gettext(
+                "The storage of %(field)s could not tell whether a file has been replaced: "
+                "%(error)s. Run the undo again when the storage is available."
+            )
+            % {"field": field, "error": error}
         ) from error

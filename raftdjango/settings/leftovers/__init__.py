@@ -9,8 +9,6 @@ The real settings are never changed, because an old key may have encrypted store
     search.py       the entry point
     probe.py        the program that loads the settings and describes them
     loading.py      runs that program
-    comparison.py   settings that were computed from a replaced value
-    imports.py      code that reads a replaced value directly from its module
     written_keys.py  a production key that is written in the project's files
     findings.py     the results, with their messages and advice
 """

@@ -1,4 +1,4 @@
-"""Low-level helpers: durable writes, permissions, free space, transfers, locations and forks.
+"""Helpers for files: durable writes, permissions, free space, transfers and storage locations.
 
 For the Django storage backend that replicates uploaded files, see `raftdjango.storage`.
 """

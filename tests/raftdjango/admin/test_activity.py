@@ -10,7 +10,7 @@ import pytest
 from django.template.loader import render_to_string
 from django.utils import translation
 
-from raftdjango.admin.activity import activity_context, context_from_activity
+from raftdjango.admin.context import activity_context, context_from_activity
 from raftdjango.admin.plots import draw_plots, format_timing
 from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES, Tally
 from raftdjango.ops.health import lock_advice as advice

@@ -21,7 +21,7 @@ from django.template.loader import render_to_string
 from django.test import RequestFactory, TestCase, TransactionTestCase, override_settings
 from django.urls import path, re_path
 
-from raftdjango.admin import diagram, log
+from raftdjango.admin import context, views
 from raftdjango.admin.actions import OPERATIONS
 from raftdjango.backends.node_client.consistency_scopes import active_scope
 from raftdjango.cli.operation import AdminResult
@@ -279,9 +279,9 @@ class LogTests(TransactionTestCase):
 
         with (
             mock.patch.object(LogEntry.objects, "get_or_create", attempt),
-            mock.patch.multiple(log, RETRY_INTERVAL_S=0, WRITE_TIMEOUT_S=180),
+            mock.patch.multiple(views, RETRY_INTERVAL_S=0, WRITE_TIMEOUT_S=180),
         ):
-            assert log.log_action(user, "resync", "default", "n2", "Done.", has_failed=False)
+            assert views.log_action(user, "resync", "default", "n2", "Done.", has_failed=False)
         assert attempts == [False, True, False]
         line = LogEntry.objects.get()
         assert (line.object_repr, line.get_change_message()) == ("resync n2 (default)", "Done.")
@@ -314,12 +314,12 @@ class ExemptionTests(TestCase):
 
 @pytest.mark.parametrize("count", range(16))
 def test_no_members_overlap_in_the_picture(count: int) -> None:
-    drawn = diagram.draw_diagram([{"leads": place == 0} for place in range(count)])
+    drawn = context.draw_diagram([{"leads": place == 0} for place in range(count)])
     assert len(drawn["boxes"]) == count
     assert len(drawn["lines"]) == max(count - 1, 0)
     for box, other in itertools.combinations(drawn["boxes"], 2):
         apart_x, apart_y = abs(box["x"] - other["x"]), abs(box["y"] - other["y"])
-        assert apart_x > diagram.BOX_WIDTH or apart_y > diagram.BOX_HEIGHT + diagram.MARGIN
+        assert apart_x > context.BOX_WIDTH or apart_y > context.BOX_HEIGHT + context.MARGIN
 
 
 class SiteChecksTests(OperatorTestCase):

@@ -11,7 +11,7 @@ from django.db import transaction
 from django_redis.cache import RedisCache
 
 from raftdjango.cache import LockError, LockNotOwnedError, ReplicatedCache, redis_methods
-from raftdjango.cache.patterns import KeyPattern
+from raftdjango.cache.redis_methods import KeyPattern
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.testing.faults import inject, unavailable, uncertain
 from tests.raftdjango.cache.event_loop import on_a_loop

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from asgiref.sync import async_to_sync
 
-from raftdjango.channels import catch_ups
+from raftdjango.channels import endpoint
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.testing.cluster import InProcessClient
 from tests.raftdjango.channels.support import drain, numbered
@@ -22,7 +22,7 @@ def layer(new_layer):
 @pytest.fixture
 def refresh(layer, monkeypatch):
     """Count the refresh requests to the leader, and keep their results from expiring."""
-    monkeypatch.setattr(catch_ups, "REUSE_S", 3600)
+    monkeypatch.setattr(endpoint, "REUSE_S", 3600)
     with mock.patch.object(InProcessClient, "refresh", return_value=0) as refresh:
         yield refresh
 
@@ -55,7 +55,7 @@ def test_other_changes_make_their_own_requests(layer, refresh, monkeypatch):
     async_to_sync(layer.group_add)("room", channel)
     async_to_sync(layer.group_discard)("room", channel)
     asyncio.run(layer.group_add("asynchronous", channel))
-    monkeypatch.setattr(catch_ups, "REUSE_S", 0)
+    monkeypatch.setattr(endpoint, "REUSE_S", 0)
     async_to_sync(layer.group_add)("later", channel)
     assert refresh.call_count == 4
 
@@ -66,6 +66,6 @@ def test_consumers_share_one_timeout_during_an_outage(layer, refresh, monkeypatc
         (channel,) = connect(layer, 1)
         async_to_sync(layer.group_discard)("room", channel)
     assert refresh.call_count == 1
-    monkeypatch.setattr(catch_ups, "REUSE_S", 0)
+    monkeypatch.setattr(endpoint, "REUSE_S", 0)
     async_to_sync(layer.group_add)("room", channel)
     assert refresh.call_count == 2

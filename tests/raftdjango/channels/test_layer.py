@@ -21,7 +21,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError, connection, connections, transaction
 from django.test import TestCase
 
-from raftdjango.channels import ChannelLayer, encoding, endpoint, inboxes
+from raftdjango.channels import ChannelLayer, endpoint, inboxes
+from raftdjango.channels import layer as layer_module
 from raftdjango.events import broadcasts
 from raftdjango.events.broadcasts import Reader
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
@@ -352,7 +353,7 @@ async def test_invalid_messages_and_channels_get_clear_errors(new_layer):
     with pytest.raises(TypeError, match="must be a dict"):
         await layer.send("jobs", "text")
     with pytest.raises(MessageTooLarge, match="send its key instead"):
-        await layer.send("jobs", numbered(bytes(encoding.MESSAGE_BYTES_MAX)))
+        await layer.send("jobs", numbered(bytes(layer_module.MESSAGE_BYTES_MAX)))
     with pytest.raises(ValueError, match="belongs to another process"):
         await layer.receive(await new_layer().new_channel())
     with pytest.raises(ImproperlyConfigured, match="missing or not replicated"):

@@ -13,8 +13,7 @@ from django.db import connection, connections
 
 from raftdjango.backends.node_client.wakeups import WakeupConnection
 from raftdjango.events import wakeups
-from raftdjango.events.polling import TablePoller
-from raftdjango.events.wakeups import on_table_change
+from raftdjango.events.wakeups import TablePoller, on_table_change
 from tests.support.backend.models import Account, Tag
 from tests.support.node.nodes import GROUP, command, insert, make_table
 from tests.support.node.one_node import OneNode

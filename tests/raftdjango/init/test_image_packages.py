@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.init import image_versions
+from raftdjango.init import image as image_module
 from raftdjango.init.image import Image
 
 pytestmark = pytest.mark.extended
@@ -70,7 +70,7 @@ def test_uv_uses_the_python_of_the_image(tmp_path):
 def test_image_has_the_latest_patch_release_that_the_project_allows(
     tmp_path, monkeypatch, lock_name, lock, pyproject, constraint, version
 ):
-    monkeypatch.setattr(image_versions, "sys", SimpleNamespace(version_info=(3, 12, 3)))
+    monkeypatch.setattr(image_module, "sys", SimpleNamespace(version_info=(3, 12, 3)))
     text = dockerfile(tmp_path, lock_name, lock.format(constraint), pyproject.format(constraint))
     assert text.startswith(f"FROM python:{version}-slim\n")
 

@@ -20,7 +20,7 @@ from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.formats.data_dir import boot_marker
 from raftdjango.formats.data_dir.corruption_report import report_corruption
 from raftdjango.formats.data_dir.divergence_marker import DivergenceMarker, write_marker
-from raftdjango.middleware import HealthCheckMiddleware, health, shared_result
+from raftdjango.middleware import HealthCheckMiddleware, health
 from tests import ROOT
 from tests.support.node.nodes import GROUP
 from tests.support.node.one_node import OneNode
@@ -89,7 +89,7 @@ def check(middleware=None, path="/raft/health"):
 
 
 def test_both_checks_share_one_recent_status(monkeypatch):
-    monkeypatch.setattr(shared_result, "LIFETIME_S", 900)
+    monkeypatch.setattr(health, "LIFETIME_S", 900)
     middleware = HealthCheckMiddleware(lambda request: None)
     with mock.patch.object(health, "_local_statuses", return_value=[READY]) as local_statuses:
         assert check(middleware) == check(middleware, WRITABLE) == OK

@@ -5,15 +5,15 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.middleware import shared_result
-from raftdjango.middleware.shared_result import SharedResult
+from raftdjango.middleware import health
+from raftdjango.middleware.health import SharedResult
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 
 @pytest.fixture
 def now(monkeypatch):
     monotonic = mock.Mock(return_value=0)
-    monkeypatch.setattr(shared_result, "time", mock.Mock(monotonic=monotonic))
+    monkeypatch.setattr(health, "time", mock.Mock(monotonic=monotonic))
     return monotonic
 
 

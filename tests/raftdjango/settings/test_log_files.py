@@ -7,7 +7,7 @@ import sys
 from tests import ROOT
 
 SETTINGS = """
-from raftdjango.settings.error_log import log_errors
+from raftdjango.settings.production import log_errors
 
 log_errors(globals())
 LOGGING["handlers"] |= {

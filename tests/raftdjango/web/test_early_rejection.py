@@ -10,15 +10,15 @@ import pytest
 
 from raftdjango.middleware.admission.gate import RequestGate
 from raftdjango.middleware.admission.lanes import Kind
-from raftdjango.web import early_rejection
-from raftdjango.web.early_rejection import reject_early
+from raftdjango.web import gunicorn_worker
+from raftdjango.web.gunicorn_worker import reject_early
 
 WRITE = b"POST /k%C3%A4se/1?a=b HTTP/1.1\r\nAccept: application/json\r\nContent-Length: 2\r\n\r\nab"
 
 
 @pytest.fixture
 def gate(monkeypatch):
-    monkeypatch.setattr(early_rejection, "report_rejection", mock.Mock())
+    monkeypatch.setattr(gunicorn_worker, "report_rejection", mock.Mock())
     gate = RequestGate(1, timeout_s=35)
     for page in [("", "käse", None), ("", None, None, None, "")]:
         gate.add_lane(Kind.WRITE, page)
@@ -45,7 +45,7 @@ def test_a_write_gets_the_usual_rejection(gate, sockets, monkeypatch, prefix):
         assert (response.status, response.headers["Retry-After"]) == (503, "15")
         assert json.load(response)["code"] == "overloaded"
     assert proxy.recv(1) == b""  # Unread data would cause a reset.
-    early_rejection.report_rejection.assert_called_once()
+    gunicorn_worker.report_rejection.assert_called_once()
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,7 @@ from raftdjango.hosting.container import bucket
 from raftdjango.hosting.container.decision import CHECKING, Decision
 from raftdjango.hosting.container.gate import Gate
 from raftdjango.hosting.container.keeper import POLL_INTERVAL_S, Keeper
-from raftdjango.hosting.container.machine import Machine
-from raftdjango.hosting.container.preview import describe_preview
+from raftdjango.hosting.container.machine import Machine, describe_preview
 from raftdjango.node.archiving.claim import Claim
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.utils.files.locations import LocationError

@@ -72,7 +72,7 @@ MISTAKES = (
     ),
     Mistake(
         "a lost voter stays until its replacement has been promoted",
-        NODE + "members/change_order.py",
+        NODE + "members/changes.py",
         "        yield from self._retire(outgoing & self.lost_ids)\n",
         "        yield from map(Promote, sorted(incoming & learners))\n"
         "        yield from self._retire(set() if incoming else outgoing & self.lost_ids)\n",
@@ -157,7 +157,7 @@ MISTAKES = (
     ),
     Mistake(
         "a write that is sent back stays with the leader",
-        NODE + "raft/proposals/forwarded.py",
+        NODE + "raft/proposals/write_path.py",
         "            self._respond(sender, proposal_id, NotAppended.LOCKED)\n",
         "            self._respond(sender, proposal_id, NotAppended.LOCKED)\n            self.receive(*held)\n",
     ),

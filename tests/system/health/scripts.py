@@ -30,7 +30,7 @@ from raftdjango.ops.cron.jobs import Job
 from raftdjango.ops.health import overview, proxies
 from raftdjango.ops.health.audit_trail import submit
 from raftdjango.ops.health.backup_age import BACKUP_AGE_MAX_S, BACKUPS_EXPECTED
-from raftdjango.ops.health.untaken_tasks import OVERDUE_S
+from raftdjango.ops.health.services import OVERDUE_S
 from raftdjango.ops.parallel import start_threads
 from raftdjango.utils.wall_clock import wall_time
 from tests.raftdjango.ops.health.certificates import self_signed

@@ -21,13 +21,12 @@ NEVER_NEEDED = {
     "raftdjango.ops.api",
     "raftdjango.formats.archive",
     "raftdjango.hosting.deploy.config",
-    "raftdjango.node",
     "requests",
     "rest_framework",
     "urllib3",
     "uvloop",
 }
-NEEDED_ONLY_IN_TESTS = {"raftdjango.node.applier", "raftdjango.node.write_lock"}
+NEEDED_ONLY_IN_TESTS = {"raftdjango.node"}
 ALLOWED_OPS = {"raftdjango.ops", "raftdjango.ops.health", "raftdjango.ops.health.queues"}
 """The admin's task list needs these modules for the queue sizes.
 
@@ -111,6 +110,8 @@ def test_configured_backends_are_imported_before_a_transaction_can_use_them(clus
 def test_test_run_does_not_import_the_raftnode(cluster):
     modules = modules_of(cluster, "manage", "test", "tests.system.imports.project_tests")
     assert "raftdjango.testing.cluster" in modules
+    parts = {name.split(".")[2] for name in modules if name.startswith("raftdjango.node.")}
+    assert parts == {"applier", "write_lock"}
     assert_lean(modules, NEVER_NEEDED)
 
 

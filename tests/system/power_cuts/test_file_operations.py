@@ -13,7 +13,7 @@ from raftdjango.formats.data_dir.replica_marker import mark_as_replica
 from raftdjango.node.applier import Applier, open_database
 from raftdjango.node.applier.restoring import with_system_tables
 from raftdjango.node.applier.schema_cache import SchemaCache
-from raftdjango.node.replica.clusters import Lineage
+from raftdjango.node.replica.follower import Lineage
 from raftdjango.node.startup_checks import remove_stop_index
 from raftdjango.node.status.audit_trail.files import new_event, read_all_events, submit_event
 from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from raftdjango.node.archiving.entry_metadata import EntryMetadataStore
+from raftdjango.node.archiving.feed import EntryMetadataStore
 from tests.support.waiting import wait_until
 from tests.system.power_cuts.site import ARCHIVE, LostWrites
 from tests.system.power_cuts.steps import LOG_APPEND

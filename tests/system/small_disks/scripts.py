@@ -16,7 +16,7 @@ from django.test import RequestFactory
 from django.urls import path
 
 from raftdjango.middleware.admission.gate import RequestGate
-from raftdjango.web import asgi, wsgi
+from raftdjango.web import asgi_server, wsgi
 
 MIB = 1 << 20
 
@@ -67,7 +67,7 @@ async def _post_asgi(headers, body):
     incoming.put_nowait({"type": "http.request"})
     encoded = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
     scope = {"type": "http", "method": "POST", "path": "/", "headers": encoded}
-    await asgi.ProxiedApplication(ASGIHandler())(scope, incoming.get, outgoing.put)
+    await asgi_server.ProxiedApplication(ASGIHandler())(scope, incoming.get, outgoing.put)
     assert incoming.empty()
     return outgoing.get_nowait()["status"]
 

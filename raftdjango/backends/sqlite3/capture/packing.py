@@ -245,7 +245,7 @@ class Packer:
     def _may_be_rewritten(self, journal: Journal) -> bool:
         """Return whether the operations for these rows may depend on the rest of the statement.
 
-        `assigned_columns.py` and `self_references.py` combine several journal rows that belong to
+        `journal.py` and `self_references.py` combine several journal rows that belong to
         the same update, so such rows cannot be packed until the statement has finished.
         """
         if self._capture.guard.replace_clause is not None:

@@ -3,6 +3,5 @@
 sampler.py    measures the time that a lock holder spends at each line; the watchdog calls it
 stacks.py     reads the stack of another thread or greenlet
 lines.py      chooses the line of a stack that the developer should look at
-warning.py    logs the line, without delaying the watchdog or flooding the log
 interface.py  the attributes of a `LockHold` that these modules use
 """

@@ -30,7 +30,6 @@ apt.py            installs Debian packages
 needrestart.py    keeps library updates from interrupting jobs and tasks
 provisioning.py   the site's user
 mixed_versions.py  the files that let raftdjango 0.9 work with later versions
-directories.py    the directories that the site's user writes to
 unit_validation.py  decides whether root may install a release's units
 caddy_package.py  keeps the package of Caddy from starting a service of its own
 caddy_download.py  downloads and verifies the pinned Caddy
@@ -41,7 +40,6 @@ reconfiguring.py  gives a retained release other environment variables
 records.py        the types of a release's record
 build_commands.py  runs `collectstatic` and the project's other build commands
 command_lines.py  recognizes the management commands among the build commands
-static_reuse.py   copies the previous release's static files if they have not changed
 toolchain.py      installs uv and the project's version of Python
 virtualenvs.py    installs a release's packages with uv
 poetry_lock.py    translates a poetry.lock for uv

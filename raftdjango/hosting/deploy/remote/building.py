@@ -7,12 +7,14 @@ units. The project's own build commands run in processes of their own, exactly a
 from __future__ import annotations
 
 import base64
+import hashlib
 import os
 import pwd
 import shlex
 import shutil
 import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -26,11 +28,9 @@ from . import (
     releases,
     services,
     shared_packages,
-    static_reuse,
     toolchain,
     unit_validation,
 )
-from .directories import create_directory
 from .project_process import Project, read_script
 from .provisioning import make_read_only
 from .releases import RELEASE_VARIABLE
@@ -64,6 +64,17 @@ _virtualenvs: dict[Path, Virtualenv] = {}
 """The environment of each release between `resolve()` and `install()`."""
 _described_at: dict[str, float] = {}
 """The Unix time at which `describe()` began, by release."""
+
+SYSTEM_DIRECTORIES = (
+    *(f"/{name}" for name in ("bin", "boot", "etc", "lib", "proc", "root", "run", "sbin", "sys")),
+    *(f"/usr/{name}" for name in ("bin", "lib", "lib64", "libexec", "sbin", "share")),
+    *(f"/usr/local/{name}" for name in ("bin", "etc", "lib", "sbin", "share")),
+    *(f"/var/lib/{name}" for name in ("apt", "cloud", "dpkg", "polkit-1", "systemd")),
+    "/var/cache/apt",
+    "/var/spool/cron",
+)
+NGINX_ROOT = "/usr/share/nginx/html"
+"""A common location for `STATIC_ROOT`."""
 
 
 def _archive_path(site: Site) -> Path:
@@ -178,7 +189,7 @@ def describe(
         "warnings": report["warnings"],
         "release": release,
         "fingerprint": fingerprint,
-        "static_key": static_reuse.compute_key(site, release, installation, report),
+        "static_key": compute_static_key(site, release, installation, report),
     }
     return cast("Build", result)
 
@@ -275,7 +286,7 @@ def create_directories(site: Site, directories: list[Path]) -> None:
 
 def build(site: Site, release: Release, result: Build) -> None:
     """Run the build commands."""
-    if not static_reuse.copy_if_unchanged(site, result, releases.current_build(site)):
+    if not copy_static_if_unchanged(site, result, releases.current_build(site)):
         build_commands.run_all(site, release)
     static_root = result["paths"]["static_root"] if release["has_static_files"] else None
     if static_root and not Path(static_root).resolve().is_relative_to(site.releases.resolve()):
@@ -330,3 +341,92 @@ def read_fingerprint(site: Site, release: Release, *arguments: str) -> Fingerpri
         report, cause = {}, f" {error}"
     unknown = {"digests": {}, "restart_reason": f"What it uses is unknown.{cause}"}
     return cast("Fingerprint", report if "digests" in report else unknown)
+
+
+def create_directory(site: Site, directory: Path) -> None:
+    """Make sure that the site's user can write to a directory.
+
+    A directory that already has contents is never given to another owner, because it may belong to
+    the system or to another site.
+
+    The release's own code reports these paths. Root therefore does not hand over a directory in
+    which the system looks for its configuration or programs, such as a unit's directory of
+    overrides.
+    """
+    if _is_writable(site, directory):
+        return
+    resolved = directory.resolve()
+    if is_reserved(site, resolved):
+        try_run(["mkdir", "-p", "-m", "750", "--", resolved], user=site.name)
+    else:
+        # Root has no privileges on most network file systems. The error below applies.
+        with suppress(PermissionError):
+            durable.make_directory(resolved, 0o750)
+            _give_to_user_if_empty(site, resolved)
+    if not _is_writable(site, directory):
+        raise StepFailed(
+            f"The user {site.name} cannot write to {directory}, which your settings name. Create "
+            f"that directory and give it to the user with 'chown -R {site.name}', or choose a "
+            "directory that only this site uses."
+        )
+
+
+def is_reserved(site: Site, directory: Path) -> bool:
+    """Return whether only the operator may give this directory to the site's user."""
+    if any(map(directory.is_relative_to, map(Path.resolve, [site.toolchain, site.records.parent]))):
+        return True
+    if directory.is_relative_to("/home") and "/." in str(directory):
+        return True
+    exceptions = [NGINX_ROOT, *(f"{parent}/{site.name}" for parent in SYSTEM_DIRECTORIES)]
+    is_in_system = any(map(directory.is_relative_to, SYSTEM_DIRECTORIES))
+    return is_in_system and not any(map(directory.is_relative_to, exceptions))
+
+
+def _give_to_user_if_empty(site: Site, directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        # The user may own a parent, and may have replaced it with a link since the check.
+        opened = Path("/proc/self/fd", str(descriptor))
+        if opened.resolve() == directory and not any(opened.iterdir()):
+            shutil.chown(opened, site.name)
+            durable.sync_directory(opened)
+    finally:
+        os.close(descriptor)
+
+
+def _is_writable(site: Site, directory: Path) -> bool:
+    # The shell's `test` asks the kernel. The program of that name from uutils, which Ubuntu ships,
+    # compares the mode bits, and overlooks supplementary groups and access control lists.
+    return try_run(["sh", "-c", 'test -w "$1"', "sh", directory], user=site.name).returncode == 0
+
+
+def compute_static_key(
+    site: Site, release: Release, installation: Installation, report: dict[str, Any]
+) -> str | None:
+    """Return a key that is equal for two releases only if their `STATIC_ROOT` will be identical.
+
+    `report` is the output of `raftctl systemd --json`.
+    """
+    static_root = report["paths"]["static_root"]
+    # A build command could change the sources as well as the collected files.
+    if release["build"] or not (release["has_static_files"] and static_root):
+        return None
+    directory = Path(static_root).resolve()
+    is_private = directory.is_relative_to((site.releases / release["id"]).resolve())
+    if not report.get("static_digest") or not is_private or any(directory.iterdir()):
+        return None
+    inputs = [report["static_digest"], installation["packages"], installation["reuse_key"]]
+    return hashlib.sha256(ascii(inputs).encode()).hexdigest()
+
+
+def copy_static_if_unchanged(site: Site, build: Build, previous: Build | None) -> bool:
+    """Fill the build's `STATIC_ROOT` if the keys are equal, and return whether they are."""
+    if previous is None or not build.get("static_key"):
+        return False
+    if build["static_key"] != previous.get("static_key"):
+        return False
+    progress("The static files have not changed.")
+    directories = [item["paths"]["static_root"] for item in (previous, build)]
+    # Keeping the modification times also keeps the copies in the browsers' caches valid.
+    run(["cp", "-RT", "--preserve=mode,timestamps", "--", *directories], user=site.name)
+    return True

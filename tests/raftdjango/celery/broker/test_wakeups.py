@@ -17,8 +17,8 @@ from django.utils import timezone
 from kombu import Consumer, Exchange, Queue
 from kombu.asynchronous import Hub
 
-from raftdjango.celery.broker import consumer_loop, leases, queues, transport
 from raftdjango.celery.broker import holder as holder_module
+from raftdjango.celery.broker import leases, queues, transport
 from raftdjango.celery.broker.holder import Disposition, Holder
 from raftdjango.celery.models import QueuedTask, WorkerLease
 from tests.raftdjango.celery.broker.fake_workers import put
@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True)]
 def no_polling(monkeypatch):
     monkeypatch.setattr(holder_module, "IDLE_SLEEP_S_MAX", NEVER_S)
     monkeypatch.setattr(transport, "SLOW_POLL_INTERVAL_S", NEVER_S)
-    monkeypatch.setattr(consumer_loop, "BUSY_POLL_INTERVAL_S", NEVER_S)
+    monkeypatch.setattr(transport, "BUSY_POLL_INTERVAL_S", NEVER_S)
     with own_dispatcher():
         yield
 
@@ -140,7 +140,7 @@ def test_the_event_loop_polls_quickly_only_while_a_channel_is_busy(reason):
     timers = []
     loop = SimpleNamespace(call_later=lambda delay_s, callback: timers.append(callback))
     channel = Mock(holds_messages=False, needs_polling=False, poll=lambda: False)
-    consumer = consumer_loop.ConsumerLoop(loop, [channel], wake=lambda: None)
+    consumer = transport.ConsumerLoop(loop, [channel], wake=lambda: None)
     setattr(channel, reason, True)
     consumer.deliver()
     consumer.deliver()

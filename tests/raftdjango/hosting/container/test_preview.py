@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftdjango.hosting.container.preview import describe_preview
+from raftdjango.hosting.container.machine import describe_preview
 
 
 def variables(text):

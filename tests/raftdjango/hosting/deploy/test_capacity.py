@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.hosting.deploy import capacity
-from raftdjango.hosting.deploy.capacity import MIB, find_shortages
+from raftdjango.hosting.deploy import preflight
 from raftdjango.hosting.deploy.config import Config
 from raftdjango.hosting.deploy.console import Console
+from raftdjango.hosting.deploy.preflight import MIB, find_shortages
 from raftdjango.hosting.deploy.remote import resources
 from tests.raftdjango.hosting.deploy.fleet import Fleet
 
@@ -19,7 +19,7 @@ CONFIG = Config(name="shop", nodes={}, workers="auto", celery="shop", celery_con
 
 def test_celery_site_fits_one_gigabyte_only_with_few_processes(settings, monkeypatch):
     settings.ADMINS = ["ops@shop.test"]
-    monkeypatch.setattr(capacity, "apps", SimpleNamespace(is_installed=lambda name: True))
+    monkeypatch.setattr(preflight, "apps", SimpleNamespace(is_installed=lambda name: True))
     machine = {"memory_bytes": 900 * MIB, "cores": 2, "disks": []}
     assert not list(find_shortages(CONFIG, machine))
     assert list(find_shortages(replace(CONFIG, workers=4, celery_concurrency=2), machine))

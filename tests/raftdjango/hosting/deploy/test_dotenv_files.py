@@ -1,7 +1,7 @@
 import pytest
 from hypothesis import given
 
-from raftdjango.hosting.deploy import dotenv_files
+from raftdjango.hosting.deploy import environment
 from raftdjango.hosting.deploy.environment import format_env_file, read_saved
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.hosting.deploy.variable_values import VALUES
@@ -37,15 +37,15 @@ def test_reads_the_same_value_as_python_dotenv(tmp_path, text, value):
 )
 def test_ambiguous_value_is_rejected_and_the_advice_works(ambiguous, as_advised, value):
     with pytest.raises(OperationAborted, match=r"^A in \.env") as error:
-        dotenv_files.parse(f"A={ambiguous}", ".env")
+        environment.parse_dotenv(f"A={ambiguous}", ".env")
     assert "hunter2" not in str(error.value)
-    assert dotenv_files.parse(f"A={as_advised}", ".env") == {"A": value}
+    assert environment.parse_dotenv(f"A={as_advised}", ".env") == {"A": value}
 
 
 @pytest.mark.parametrize("line", ["A", 'A= "1', "A='1' 2", "A-B=1", "A=\0"])
 def test_malformed_line_is_rejected(line):
     with pytest.raises(OperationAborted, match="Line 2"):
-        dotenv_files.parse(f"B=1\n{line}\n", ".env")
+        environment.parse_dotenv(f"B=1\n{line}\n", ".env")
 
 
 def test_copy_of_a_machines_file_may_be_edited(tmp_path):
@@ -62,7 +62,7 @@ def test_file_of_a_machine_is_read_as_systemd_reads_it(tmp_path):
 
 @given(VALUES)
 def test_saved_secret_is_restored_exactly(value):
-    assert dotenv_files.parse(format_env_file({"A": value}), ".env") == {"A": value}
+    assert environment.parse_dotenv(format_env_file({"A": value}), ".env") == {"A": value}
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from django.core.management import call_command
 
 from raftdjango.hosting.deploy.remote import unit_validation
 from raftdjango.hosting.deploy.remote.site import Site
-from raftdjango.hosting.systemd import celery_app, project
+from raftdjango.hosting.systemd import celery_needs, project
 
 NODES = {"a": "http://10.0.0.1:7001", "b": "http://10.0.0.2:7001", "c": "http://10.0.0.3:7001"}
 Write = Callable[..., str]
@@ -53,9 +53,9 @@ def write(out: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Write:
     monkeypatch.setattr(sys, "argv", ["/srv/mysite/manage.py"])
     monkeypatch.delenv("RAFTDJANGO_SECRET", raising=False)
     # The settings are in the package `tests`, where other tests define Celery apps.
-    find_loaded_apps = celery_app._loaded_apps
+    find_loaded_apps = celery_needs._loaded_apps
     monkeypatch.setattr(
-        celery_app,
+        celery_needs,
         "_loaded_apps",
         lambda *args: [name for name in find_loaded_apps(*args) if not name.startswith("tests.")],
     )

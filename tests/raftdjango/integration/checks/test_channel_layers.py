@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from asgiref.sync import AsyncToSync
 
-from raftdjango.channels import calling_thread
+from raftdjango.channels import layer
 from raftdjango.integration.checks.channel_layers import BACKEND, check_channel_layers
 
 
@@ -69,7 +69,7 @@ def test_a_missing_package_is_reported(settings, monkeypatch):
 )
 def test_a_change_in_asgiref_is_reported(settings, monkeypatch, changed_class):
     assert check(settings, {}) == []
-    monkeypatch.setattr(calling_thread, "AsyncToSync", changed_class)
+    monkeypatch.setattr(layer, "AsyncToSync", changed_class)
     (message,) = check(settings, {})
     assert "E076" in message
     assert "cannot detect transactions with asgiref" in message

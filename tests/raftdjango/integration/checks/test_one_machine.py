@@ -3,7 +3,7 @@
 import pytest
 
 from raftdjango.integration import checks
-from raftdjango.integration.checks import one_machine
+from raftdjango.integration.checks import backups
 
 pytestmark = pytest.mark.extended
 
@@ -22,7 +22,7 @@ SITE = {"NODES": {"n1": "https://a:1"}, "DEPLOY": {"NAME": "shop"}, "DATA_DIR": 
     ],
 )
 def test_data_without_a_copy_elsewhere(settings, monkeypatch, options, fields, expected):
-    monkeypatch.setattr(one_machine, "fields_with_local_files", lambda: fields)
+    monkeypatch.setattr(backups, "fields_with_local_files", lambda: fields)
     settings.RAFTDJANGO = SITE | options
     assert [message.id[-4:] for message in checks.check_one_machine()] == expected
     assert "raftdjango.W045" not in [message.id for message in checks.check_deployment()]

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.hosting.deploy.declared import check_jobs_and_processes
-from raftdjango.integration.checks import queue_workers
+from raftdjango.hosting.deploy.config import check_jobs_and_processes
+from raftdjango.integration.checks import task_queues
 from raftdjango.settings.deploy import parse_deploy
 from raftdjango.settings.queue_workers import missing_workers
 
@@ -53,8 +53,8 @@ def test_suggested_workers_cover_all_queues(values, command, names):
 def test_database_backend_is_reported_despite_its_worker(settings, monkeypatch, backend, expected):
     settings.RAFTDJANGO = {"DEPLOY": {"PROCESSES": {"tasks": "manage.py db_worker"}}}
     values = TASKS | {"TASKS": {"default": {"BACKEND": backend}}, "RAFTDJANGO": settings.RAFTDJANGO}
-    monkeypatch.setattr(queue_workers, "settings", SimpleNamespace(**values))
-    assert [message.id[-4:] for message in queue_workers.check_queue_workers()] == expected
+    monkeypatch.setattr(task_queues, "settings", SimpleNamespace(**values))
+    assert [message.id[-4:] for message in task_queues.check_queue_workers()] == expected
 
 
 @pytest.mark.parametrize(
@@ -73,8 +73,8 @@ def test_huey(settings, monkeypatch, nodes, storage, deploy, expected):
     )
     settings.RAFTDJANGO = {"NODES": {node: f"http://{node}:1" for node in nodes}, "DEPLOY": deploy}
     values = SimpleNamespace(RAFTDJANGO=settings.RAFTDJANGO, **HUEY)
-    monkeypatch.setattr(queue_workers, "settings", values)
-    monkeypatch.setattr(queue_workers, "has_several_machines", lambda: len(nodes) > 1)
-    monkeypatch.setattr(queue_workers, "import_string", lambda path: huey)
-    messages = queue_workers.check_queue_workers()
+    monkeypatch.setattr(task_queues, "settings", values)
+    monkeypatch.setattr(task_queues, "has_several_machines", lambda: len(nodes) > 1)
+    monkeypatch.setattr(task_queues, "import_string", lambda path: huey)
+    messages = task_queues.check_queue_workers()
     assert [message.id[-4:] for message in messages if message.is_serious()] == expected

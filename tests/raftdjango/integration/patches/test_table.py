@@ -53,9 +53,9 @@ OF_OTHERS = {
 """Private names that Django has too, but that the product uses on other objects."""
 SETS_BY_VARIABLE = {
     "cache/cachalot.py": "the classes in our own compiler module",
-    "celery/pauses.py": "attributes of a task",
+    "celery/scheduler.py": "attributes of a task",
     "cli/arguments.py": "the parsed options of a command",
-    "utils/files/s3_checksums.py": "the client configuration of a storage for backups",
+    "utils/files/locations.py": "the client configuration of a storage for backups",
     "management/migration_transaction.py": "Migration.apply and unapply, which are in the table",
     "middleware/decorators.py": "our own marker on a view",
     "middleware/errors.py": "a record of our own on a request",

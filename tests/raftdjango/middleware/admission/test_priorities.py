@@ -11,10 +11,9 @@ from django.urls import path, re_path, register_converter
 from django.urls.converters import StringConverter
 
 from raftdjango.admin import ClusterAdmin
-from raftdjango.middleware.admission.entering import admit
+from raftdjango.middleware.admission.entering import admit, kind_of
 from raftdjango.middleware.admission.gate import Overloaded, RequestGate
 from raftdjango.middleware.admission.lanes import Kind
-from raftdjango.middleware.admission.priorities import kind_of
 from raftdjango.models import Cluster
 from raftdjango.web import asgi_gate, wsgi
 

@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.middleware.admission import entering, turnstile
+from raftdjango.middleware.admission import entering
 from raftdjango.middleware.admission.gate import RequestGate
 from raftdjango.middleware.admission.lanes import Kind
 from tests.raftdjango.middleware.admission.tickets import arrive
@@ -13,7 +13,7 @@ from tests.raftdjango.middleware.admission.tickets import arrive
 
 @pytest.fixture
 def gate(clock, monkeypatch):
-    monkeypatch.setattr(turnstile, "time", clock)
+    monkeypatch.setattr(entering, "time", clock)
     monkeypatch.setattr(entering, "report_rejection", mock.Mock())
     gate = RequestGate(1, timeout_s=35)
     gate.add_lane(Kind.WRITE, ("", "buy"))
@@ -22,7 +22,7 @@ def gate(clock, monkeypatch):
 
 @pytest.fixture
 def rush(gate):
-    for _ in range(turnstile.PACED_BACKLOG_MIN):
+    for _ in range(entering.PACED_BACKLOG_MIN):
         arrive(gate, path="/buy")
 
 
@@ -65,5 +65,5 @@ def test_later_writes_that_wait_too_long_are_rejected(send, rush):
 
 
 def test_the_number_of_waiting_writes_is_limited(send, rush, monkeypatch):
-    monkeypatch.setattr(turnstile, "REQUESTS_MAX", 20)
+    monkeypatch.setattr(entering, "REQUESTS_MAX", 20)
     assert send(*["POST /buy"] * 10) == [503, *["POST /buy"] * 9]

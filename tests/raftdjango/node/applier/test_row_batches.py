@@ -14,7 +14,7 @@ from raftdjango.formats.entries import (
     RaiseFormatVersion,
     Table,
 )
-from raftdjango.node.applier import row_batches
+from raftdjango.node.applier import operations as operations_module
 from tests.raftdjango.node.applier.replica import sql
 
 T = Table("t", ("id", "value", "other"), (0,))
@@ -67,7 +67,7 @@ def test_batches_agree_with_single_operations(replica, monkeypatch, schema):
             operations = random_operations(nodes[2], random)
             results = set()
             for batch_rows, node in nodes.items():
-                monkeypatch.setattr(row_batches, "ROWS", batch_rows)
+                monkeypatch.setattr(operations_module, "CHECKED_BATCH_ROWS", batch_rows)
                 results.add(node.apply(*operations))
             assert len(results) == 1, (seed, operations)
         assert nodes[2].dump() == nodes[100].dump(), seed
@@ -79,7 +79,10 @@ def test_a_batch_reads_its_rows_with_one_query(replica):
     statements = []
     node.connection.set_trace_callback(statements.append)
     assert node.apply(*updates).kind is ApplyResultKind.APPLIED
-    assert sum('+"value"' in statement for statement in statements) == 600 // row_batches.ROWS
+    assert (
+        sum('+"value"' in statement for statement in statements)
+        == 600 // operations_module.CHECKED_BATCH_ROWS
+    )
     assert node.select("SELECT sum(other) FROM t") == [(1200,)]
 
 

@@ -16,9 +16,12 @@ from raftdjango.formats.system_tables.schema import stored_outcome
 from raftdjango.node.applier import Applier, ApplyGate, open_database
 from raftdjango.node.archiving import feed as feed_module
 from raftdjango.node.archiving.applied import FeedGap
-from raftdjango.node.archiving.entry_metadata import EntryMetadataStore
-from raftdjango.node.archiving.feed import Feed, remove_entry_metadata
-from raftdjango.node.archiving.times import CommitTimes
+from raftdjango.node.archiving.feed import (
+    CommitTimes,
+    EntryMetadataStore,
+    Feed,
+    remove_entry_metadata,
+)
 from raftdjango.node.database.applier_runner import AppliedBatch, log_entries
 from raftdjango.node.problems import ProblemKind, Problems
 

@@ -18,7 +18,7 @@ from raftdjango.node.guards.split_brain import (
 )
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.problems import ProblemKind
-from raftdjango.node.replica.clusters import Lineage
+from raftdjango.node.replica.follower import Lineage
 from tests.support.node.loops import finish
 from tests.support.node.states import answer_calls, member_state
 from tests.support.simulated_nodes.clockwork import sleep

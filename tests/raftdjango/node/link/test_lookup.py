@@ -10,7 +10,6 @@ import pytest
 
 from raftdjango.formats.system_tables.members import MemberRow
 from raftdjango.node.link import client as calls
-from raftdjango.node.link import lookup
 from tests.support.harness import free_ports
 from tests.support.peers.callers import HEARTBEAT
 from tests.support.peers.nodes import Node, make_node, running
@@ -57,7 +56,7 @@ def test_a_look_up_may_take_longer_than_a_connection(monkeypatch: pytest.MonkeyP
 def test_a_dead_peer_costs_few_queries(
     monkeypatch: pytest.MonkeyPatch, error: OSError | None, caplog: Any
 ) -> None:
-    monkeypatch.setattr(lookup, "REFRESH_INTERVAL_S", 3600)
+    monkeypatch.setattr(calls, "REFRESH_INTERVAL_S", 3600)
 
     async def main() -> None:
         resolver = Resolver(monkeypatch)
@@ -77,7 +76,7 @@ def test_a_dead_peer_costs_few_queries(
 def test_peer_whose_name_resolves_to_loopback_is_reached_once_the_name_is_corrected(
     monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
-    monkeypatch.setattr(lookup, "REFRESH_INTERVAL_S", 0)
+    monkeypatch.setattr(calls, "REFRESH_INTERVAL_S", 0)
     hosts = {"app2": "127.0.1.1"}
 
     async def resolve(host: str, port: int, **options: Any) -> Any:
@@ -101,11 +100,11 @@ def test_peer_whose_name_resolves_to_loopback_is_reached_once_the_name_is_correc
 
 
 def test_the_last_answer_serves_until_there_is_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lookup, "REFRESH_INTERVAL_S", 0)
+    monkeypatch.setattr(calls, "REFRESH_INTERVAL_S", 0)
 
     async def main() -> None:
         resolver = Resolver(monkeypatch)
-        host = lookup.HostLookup("n2.example", 7001)
+        host = calls.HostLookup("n2.example", 7001)
         resolver.error = failure = socket.gaierror(socket.EAI_AGAIN, "Temporary failure")
         with pytest.raises(socket.gaierror, match="Temporary failure"):
             await host.addresses()

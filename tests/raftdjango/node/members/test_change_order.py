@@ -11,7 +11,7 @@ from raftcore import Membership
 from raftcore.changes import JointMode, Promote, apply_changes
 from raftcore.quorum import majority
 from raftdjango.formats.entries import MemberRole
-from raftdjango.node.members.change_order import LeaderView
+from raftdjango.node.members.changes import LeaderView
 
 KINDS = list(product((MemberRole.VOTER, MemberRole.OBSERVER, MemberRole.LEAVING), (True, False)))
 """Each pair is a member's wanted role, and whether the member is running."""

@@ -1,7 +1,7 @@
 from unittest import mock
 
 from raftdjango.formats.wire.peer_pb2 import LockMessage
-from raftdjango.node.members.departures import SILENT_ROUNDS, Departures
+from raftdjango.node.members.changes import SILENT_ROUNDS, Departures
 
 
 def test_a_late_reply_does_not_end_a_drain():

@@ -13,7 +13,7 @@ from raftdjango.formats.wire.peer_pb2 import ForwardResponse, LockMessage
 from raftdjango.node.applier import Locked
 from raftdjango.node.limits import DRAIN_TIMEOUT_S, TRANSFER_TIMEOUT_S
 from raftdjango.node.link.interface import Forward
-from raftdjango.node.raft.proposals import forwarded as forwards
+from raftdjango.node.raft.proposals import write_path
 from raftdjango.node.write_lock import leader, node
 from raftdjango.node.write_lock.leader import HOLD_BACK_TIMEOUT_S, SILENCE_TIMEOUT_S
 from raftdjango.node.write_lock.node import APPLIER_BLOCKED_S_MAX, RESEND_INTERVAL_S
@@ -335,7 +335,7 @@ def test_the_number_of_transactions_is_bounded(cluster, n2, n3, monkeypatch):
 
 @pytest.mark.parametrize("limit", ["HELD_FORWARDS_MAX", "HELD_BYTES_MAX"])
 def test_held_back_writes_are_bounded(cluster, n2, n3, monkeypatch, limit):
-    monkeypatch.setattr(forwards, limit, 1)
+    monkeypatch.setattr(write_path, limit, 1)
     n2.take(b"holder")
     said = overhear(cluster, ForwardResponse)
     n3.write(b"one")

@@ -14,7 +14,7 @@ from raftdjango.models import JobRun, LockPlace
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.alerts import monitor, policy
 from raftdjango.ops.cron.jobs import Job, lock_name
-from raftdjango.ops.health import checks, services, untaken_tasks
+from raftdjango.ops.health import checks, services
 from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.health.site_view import build_site_view
 from tests.raftdjango.ops.alerts.fake_service import HEALTHY
@@ -57,7 +57,7 @@ def shop(site, settings, monkeypatch, tmp_path):
     monkeypatch.setattr(
         services, "get_activity", lambda alias: SimpleNamespace(holder=site.lock_holder)
     )
-    monkeypatch.setattr(untaken_tasks, "polling", polling)
+    monkeypatch.setattr(services, "polling", polling)
     monkeypatch.setattr(monitor.Schedule, "may_act", lambda self, wall_time: True)
     return site
 

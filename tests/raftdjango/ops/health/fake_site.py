@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from raftdjango.admin.activity import context_from_activity
+from raftdjango.admin.context import context_from_activity
 from raftdjango.ops.health.overview import Overview
 from tests.raftdjango.admin.fake_activity import QUIET
 

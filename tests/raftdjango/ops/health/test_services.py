@@ -19,7 +19,7 @@ from raftdjango.cli.commands import status as health
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.remote.site import ownership_line
 from raftdjango.node.problems import Problem, ProblemKind
-from raftdjango.ops.health import proxies, services, untaken_tasks
+from raftdjango.ops.health import proxies, services
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.ops.restore.tasks import HELD_REASON
@@ -43,7 +43,7 @@ def units(monkeypatch, settings, tmp_path):
     monkeypatch.setattr(SitePaths, "state_root", tmp_path)
     monkeypatch.setattr(services, "model_aliases", lambda: ["default"])
     monkeypatch.setattr(services, "_show_unit", lambda service: units.get(service, {}))
-    monkeypatch.setattr(untaken_tasks, "polling", polling)
+    monkeypatch.setattr(services, "polling", polling)
     return units
 
 

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore import interference
+from raftdjango.ops.restore import procedure
 from tests.raftdjango.ops.databases import stock_database
 
 FILES = """
@@ -20,10 +20,10 @@ def test_deleted_upload_is_named_after_the_prepared_file_has_changed(tmp_path, m
     current = stock_database(
         tmp_path / "current", f"{FILES} DELETE FROM raft_file WHERE rowid = 2;"
     )
-    monkeypatch.setattr(interference, "database_path", lambda alias: current)
-    monkeypatch.setattr(interference, "node_client", mock.Mock())
+    monkeypatch.setattr(procedure, "database_path", lambda alias: current)
+    monkeypatch.setattr(procedure, "node_client", mock.Mock())
     with ExitStack() as cleanup:
-        check = interference.InterferenceCheck(files, cleanup, may_repeat_tasks=True)
+        check = procedure.InterferenceCheck(files, cleanup, may_repeat_tasks=True)
         files["files"].write_bytes(b"consumed")
         with pytest.raises(OperationAborted, match=r"\(1 in total\):\n  \* deleted\n"):
             check.after_last_change()

@@ -12,7 +12,7 @@ from django.core.management import CommandError
 from raftdjango.cli import operation
 from raftdjango.conf import get_settings
 from raftdjango.formats.archive import Timeline
-from raftdjango.hosting.cutover import restore_points
+from raftdjango.hosting.cutover import migrating
 from raftdjango.node.status.audit_trail import rehearsals
 from raftdjango.node.status.audit_trail.rehearsals import last_rehearsal
 from raftdjango.ops.autobackup import weekly
@@ -172,7 +172,7 @@ def test_rehearsal_that_cannot_start_does_not_cancel_the_comparison(shop, downlo
 @pytest.mark.django_db
 def test_restore_and_cutover_distrust_the_archive_after_a_failure(shop, downloads, monkeypatch):
     status = {"archive": {"error": "", "problem": "", "complete_since": 1}}
-    monkeypatch.setattr(restore_points, "get_status", mock.Mock(return_value=status))
+    monkeypatch.setattr(migrating, "get_status", mock.Mock(return_value=status))
     shop.flush()
     with (
         mock.patch.object(rehearsal, "replay_to", side_effect=ConnectionError),
@@ -180,11 +180,11 @@ def test_restore_and_cutover_distrust_the_archive_after_a_failure(shop, download
     ):
         rehearsal.rehearse_all()
     assert create_undo_point().file
-    assert not restore_points._is_archived("default")
+    assert not migrating._is_archived("default")
 
     rehearsal.rehearse_all()
     assert create_undo_point().timeline
-    assert restore_points._is_archived("default")
+    assert migrating._is_archived("default")
 
 
 @pytest.mark.parametrize("options", [[], ["--retry"], ["--rehearse"]])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.cli.text.archive_range import show_other_timelines
+from raftdjango.cli.commands.backups import show_other_timelines
 from raftdjango.cli.text.restore import SourcePrinter
 from raftdjango.formats.archive import ArchiveError, markers, retention
 from raftdjango.formats.entries import Barrier

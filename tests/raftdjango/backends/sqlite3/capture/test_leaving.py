@@ -15,7 +15,7 @@ from django.db.backends.sqlite3.base import DatabaseWrapper
 from raftdjango.backends.sqlite3 import writes
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.formats.sql.pinning import IS_PLAIN_CONNECTION_SQL, Pinning
-from raftdjango.integration.checks import stock_engine
+from raftdjango.integration.checks import databases
 from raftdjango.node.applier import open_for_editing
 from raftdjango.ops.backups.plain_sqlite import make_ordinary
 from tests.support.backend.helpers import elsewhere, raw
@@ -107,10 +107,10 @@ def connect_with_djangos_backend(path):
 @pytest.mark.usefixtures("old_triggers")
 def test_migrate_recreates_the_triggers_of_release_0_9(copy_file, settings, monkeypatch):
     path = copy_file()
-    stock = {"ENGINE": stock_engine.STOCK_ENGINE, "NAME": path}
+    stock = {"ENGINE": databases.STOCK_ENGINE, "NAME": path}
     with monkeypatch.context() as patch:
         patch.setitem(settings.DATABASES, "stock", stock)
-        assert [error.id for error in stock_engine.check_stock_engine()] == ["raftdjango.E039"]
+        assert [error.id for error in databases.check_stock_engine()] == ["raftdjango.E039"]
     with pytest.raises(ImproperlyConfigured, match="would never fire: first, second"):
         connect_with_djangos_backend(path)
 

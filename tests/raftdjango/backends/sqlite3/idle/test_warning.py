@@ -16,7 +16,7 @@ from django.test import AsyncClient, Client
 from django.urls import path
 
 from raftdjango.backends.node_client import callers
-from raftdjango.backends.sqlite3.idle import sampler, warning
+from raftdjango.backends.sqlite3.idle import sampler
 from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import yield_lock
 from raftdjango.utils.forks import PerProcess
@@ -56,7 +56,7 @@ urlpatterns = [path("sync", checkout), path("async", async_checkout)]
 @pytest.fixture(autouse=True)
 def sampling(monkeypatch, settings):
     """Enable sampling, which is normally off in tests, and let `charge()` wait for a warning."""
-    warn = warning.warn
+    warn = sampler._warn
 
     def warn_about_charge(hold, line, **options):
         if line == CHARGE_LINE:  # On a busy machine, any other line may be slow too.
@@ -67,7 +67,7 @@ def sampling(monkeypatch, settings):
     monkeypatch.setattr(sampler, "SocketClient", InProcessClient)
     monkeypatch.setattr(sampler, "REPORT_THRESHOLD_S", 0.001)
     monkeypatch.setattr(sampler, "warning", mock.Mock(warn=warn_about_charge))
-    monkeypatch.setattr(warning, "_recent_by_line", PerProcess(dict))
+    monkeypatch.setattr(sampler, "_recent_by_line", PerProcess(dict))
     line_reported.clear()
     token = callers.current_caller.set("view POST /checkout")
     with slow_to_yield(600):
@@ -78,13 +78,13 @@ def sampling(monkeypatch, settings):
 @pytest.fixture
 def handler(monkeypatch):
     replacement = mock.Mock(level=logging.WARNING)
-    monkeypatch.setattr(warning.logger, "handlers", [replacement])
+    monkeypatch.setattr(sampler.logger, "handlers", [replacement])
     return replacement.handle
 
 
 def logged(handler) -> list[str]:
     """Wait for all pending warnings, and return their messages."""
-    for recent in list(warning._recent_by_line.get().values()):
+    for recent in list(sampler._recent_by_line.get().values()):
         recent.thread.join(TIMEOUT_S)
     return [call.args[0].getMessage() for call in handler.call_args_list]
 
@@ -160,7 +160,7 @@ def test_a_handler_that_writes_to_the_database_runs_after_the_transaction(handle
 def test_a_stuck_transaction_is_logged_and_a_blocked_handler_stops_no_heartbeat(
     handler, monkeypatch
 ):
-    monkeypatch.setattr(warning, "RELEASE_TIMEOUT_S", 0)
+    monkeypatch.setattr(sampler, "RELEASE_TIMEOUT_S", 0)
     unblocked = threading.Event()
     handler.side_effect = lambda record: unblocked.wait()
     try:
@@ -175,7 +175,7 @@ def test_a_stuck_transaction_is_logged_and_a_blocked_handler_stops_no_heartbeat(
 
 def warn_about(*lines: str) -> None:
     for line in lines:
-        warning.warn(mock.Mock(), line, get_idle_s=lambda: 1)
+        sampler._warn(mock.Mock(), line, get_idle_s=lambda: 1)
 
 
 def test_a_line_is_logged_once_per_interval(handler, monkeypatch):
@@ -183,15 +183,15 @@ def test_a_line_is_logged_once_per_interval(handler, monkeypatch):
     assert len(logged(handler)) == 2
     warn_about("pay")
     assert len(logged(handler)) == 2
-    monkeypatch.setattr(warning, "REPEAT_INTERVAL_S", 0)
+    monkeypatch.setattr(sampler, "REPEAT_INTERVAL_S", 0)
     warn_about("pay")
     assert len(logged(handler)) == 3
 
 
 def test_a_blocked_handler_holds_a_bounded_number_of_threads(handler, monkeypatch):
-    monkeypatch.setattr(warning, "REPEAT_INTERVAL_S", 0)
+    monkeypatch.setattr(sampler, "REPEAT_INTERVAL_S", 0)
     unblocked = threading.Event()
     handler.side_effect = lambda record: unblocked.wait()
-    warn_about(*map(str, range(2 * warning.WARNINGS_MAX)))
+    warn_about(*map(str, range(2 * sampler.WARNINGS_MAX)))
     unblocked.set()
-    assert len(logged(handler)) == warning.WARNINGS_MAX
+    assert len(logged(handler)) == sampler.WARNINGS_MAX

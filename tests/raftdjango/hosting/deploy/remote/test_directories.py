@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.hosting.deploy.remote import directories
+from raftdjango.hosting.deploy.remote import building
 from raftdjango.hosting.deploy.remote.system import StepFailed
 from tests.raftdjango.hosting.systemd.units import site_named
 
@@ -29,31 +29,31 @@ SITE = site_named("shop")
     ],
 )
 def test_reserved_directories(path, is_reserved):
-    assert directories.is_reserved(SITE, Path(path)) is is_reserved
+    assert building.is_reserved(SITE, Path(path)) is is_reserved
 
 
 def test_a_link_to_a_system_directory_is_left_to_the_operator(tmp_path, monkeypatch):
     owned = set()
     (system := tmp_path / "system").mkdir()
     (link := tmp_path / "link").symlink_to(system)
-    monkeypatch.setattr(directories, "SYSTEM_DIRECTORIES", [system])
-    monkeypatch.setattr(directories, "try_run", lambda command, user: None)
-    monkeypatch.setattr(directories, "_is_writable", lambda site, path: path.resolve() in owned)
-    monkeypatch.setattr(directories.shutil, "chown", lambda path, user: owned.add(path.resolve()))
+    monkeypatch.setattr(building, "SYSTEM_DIRECTORIES", [system])
+    monkeypatch.setattr(building, "try_run", lambda command, user: None)
+    monkeypatch.setattr(building, "_is_writable", lambda site, path: path.resolve() in owned)
+    monkeypatch.setattr(building.shutil, "chown", lambda path, user: owned.add(path.resolve()))
 
-    directories.create_directory(SITE, tmp_path / "data")
+    building.create_directory(SITE, tmp_path / "data")
     with pytest.raises(StepFailed, match="chown -R shop"):
-        directories.create_directory(SITE, link)
+        building.create_directory(SITE, link)
     assert owned == {tmp_path / "data"}
 
     owned.add(system)
-    directories.create_directory(SITE, link)
+    building.create_directory(SITE, link)
 
 
 def test_a_share_is_accepted_although_the_test_program_misjudges_it(tmp_path, monkeypatch):
     (program := tmp_path / "test").write_text("#!/bin/sh\nexit 1\n")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    monkeypatch.setattr(directories, "try_run", lambda command, user: subprocess.run(command))
-    assert directories._is_writable(SITE, tmp_path)
-    assert not directories._is_writable(SITE, tmp_path / "missing")
+    monkeypatch.setattr(building, "try_run", lambda command, user: subprocess.run(command))
+    assert building._is_writable(SITE, tmp_path)
+    assert not building._is_writable(SITE, tmp_path / "missing")

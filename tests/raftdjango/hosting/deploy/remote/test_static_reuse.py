@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from django.contrib.staticfiles import finders
 
-from raftdjango.hosting.deploy.remote import static_reuse
+from raftdjango.hosting.deploy.remote import building
 from raftdjango.hosting.systemd import static_inputs
 
 
@@ -27,16 +27,16 @@ def is_reused(tmp_path, settings, monkeypatch):
         paths = {"static_root": str(root / output)}
         report = {"paths": paths, "static_digest": static_inputs.compute_digest()}
         installation = {"packages": packages, "reuse_key": ""}
-        key = static_reuse.compute_key(site, release, installation, report)
+        key = building.compute_static_key(site, release, installation, report)
         builds.append({"paths": paths, "static_key": key})
-        was_copied = static_reuse.copy_if_unchanged(site, builds[-1], builds[-2])
+        was_copied = building.copy_static_if_unchanged(site, builds[-1], builds[-2])
         if not was_copied:
             (root / output / name).write_text(text)
         assert (root / output / name).read_text() == text
         return was_copied
 
     settings.INSTALLED_APPS = ["django.contrib.staticfiles"]
-    monkeypatch.setattr(static_reuse, "run", lambda command, user: subprocess.check_call(command))
+    monkeypatch.setattr(building, "run", lambda command, user: subprocess.check_call(command))
     assert not is_reused()
     return is_reused
 

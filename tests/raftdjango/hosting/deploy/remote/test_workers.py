@@ -8,7 +8,7 @@ import pytest
 
 from raftdjango.celery import unit_status
 from raftdjango.formats.data_dir.layout import CHECKS
-from raftdjango.hosting.deploy import background
+from raftdjango.hosting.deploy import rollout
 from raftdjango.hosting.deploy.config import Config
 from raftdjango.hosting.deploy.remote import durable, pausing, services, workers
 from raftdjango.hosting.deploy.remote.site import ownership_line
@@ -91,7 +91,7 @@ def systemd(tmp_path, monkeypatch):
     monkeypatch.setattr(services, "started_units", {})
     monkeypatch.setattr(type(SITE), "records", tmp_path)
     monkeypatch.setattr(durable, "write_text", lambda path, text, mode: path.write_text(text))
-    monkeypatch.setattr(background, "time", clock)
+    monkeypatch.setattr(rollout, "time", clock)
     for module in (services, workers):
         monkeypatch.setattr(module, "run", model.run)
         monkeypatch.setattr(module, "try_run", model.run)
@@ -177,11 +177,11 @@ def test_process_without_a_status_is_observed(systemd):
 def test_scheduler_that_exits_instead_of_taking_over_fails_the_deploy(systemd):
     machines = [SimpleNamespace(node="n1", site=SITE, call=lambda function: function(SITE))]
     systemd.add(BEAT, REPORTING, status=unit_status.ACTIVE)
-    background.verify_celery(machines)
+    rollout.verify_celery(machines)
     assert systemd.now == 0
     systemd.add(BEAT, REPORTING, status=unit_status.STANDBY, busy_until=6, is_exiting=True)
     with pytest.raises(OperationAborted, match=f"{BEAT} is not working"):
-        background.verify_celery(machines)
+        rollout.verify_celery(machines)
 
 
 def test_only_the_units_of_the_site_are_removed(systemd, tmp_path):

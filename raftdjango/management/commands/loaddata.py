@@ -1,4 +1,4 @@
-"""Override Django's `loaddata` to check the fixtures, and to hold the write lock without a limit."""
+"""Override Django's `loaddata` to check the fixtures, and to hold the write lock throughout."""
 
 from __future__ import annotations
 

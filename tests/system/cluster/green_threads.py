@@ -75,11 +75,11 @@ import logging, sys, threading
 import django
 django.setup()
 from django.db import transaction
-from raftdjango.backends.sqlite3.idle import warning
+from raftdjango.backends.sqlite3.idle import sampler
 from raftdjango.backends.node_client.callers import current_caller
 from tests.support.project.models import Item
 
-warning.RELEASE_TIMEOUT_S = 0
+sampler.RELEASE_TIMEOUT_S = 0
 logged = threading.Event()
 
 class Handler(logging.Handler):
@@ -93,7 +93,7 @@ def checkout():
     Item.objects.create(name=f"checkout with {sys.argv[1]}")
     logged.wait(60)
 
-warning.logger.addHandler(Handler())
+sampler.logger.addHandler(Handler())
 thread = threading.Thread(target=checkout)
 thread.start()
 thread.join()

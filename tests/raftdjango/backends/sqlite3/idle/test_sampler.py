@@ -15,7 +15,7 @@ STEP_S = 0.06
 
 @pytest.fixture(autouse=True)
 def warn():
-    with mock.patch.object(sampler.warning, "warn") as replacement:
+    with mock.patch.object(sampler, "_warn") as replacement:
         yield replacement
 
 

@@ -10,13 +10,13 @@ from raftdjango.cli.arguments import Argument
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import Operation
 from raftdjango.hosting.systemd import static_inputs
-from raftdjango.hosting.systemd.files import write_files
 from raftdjango.hosting.systemd.project import (
     inspect_project,
     is_worker_missing,
     required_paths,
 )
 from raftdjango.hosting.systemd.proxy_units import CONFIG_SUFFIX
+from raftdjango.hosting.systemd.units import write_files
 from raftdjango.settings.deploy import DEFAULTS
 from raftdjango.utils.allocator import skip_final_collection
 

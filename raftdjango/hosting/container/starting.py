@@ -20,8 +20,8 @@ from raftdjango.hosting.container.supervisor import log
 from raftdjango.hosting.container.volume import find_abandoned_queue, find_unprotected_data
 from raftdjango.hosting.cutover.loading import load_project
 from raftdjango.hosting.systemd.celery_needs import SERVICE_MODULE
-from raftdjango.hosting.systemd.files import graceful_signal
 from raftdjango.hosting.systemd.project import inspect_project, required_directories
+from raftdjango.hosting.systemd.units import graceful_signal
 from raftdjango.integration.migration_analysis.reports import MigrationProblem
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings.deploy import deploy_settings

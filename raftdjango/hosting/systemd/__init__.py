@@ -4,6 +4,6 @@ project.py            determines the project's services, directories and environ
 celery_needs.py       finds the Celery app, and the tasks that no unit would send or run
 commands.py           resolves the command lines of jobs and processes
 static_inputs.py      computes a digest of the inputs of `collectstatic`
-files.py              renders the units and the environment files, and writes all files
+units.py              renders the units and the environment files, and writes all files
 proxy_units.py        renders the files of the proxy and of the web server's socket
 """

@@ -7,7 +7,7 @@ import pytest
 from raftdjango.formats.entries import ChangeMember, MemberRole, TransferLeadership
 from raftdjango.formats.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 from raftdjango.formats.wire.peer_pb2 import LockMessage
-from raftdjango.hosting.systemd.files import SERVICES
+from raftdjango.hosting.systemd.units import SERVICES
 from raftdjango.node.archiving.archiver import SHUTDOWN_TIMEOUT_S
 from raftdjango.node.limits import DRAIN_TIMEOUT_S, TRANSFER_TIMEOUT_S
 from raftdjango.node.replica.tree.source_selector import BACKOFF_MAX_S, FAILURE_PENALTY_S

@@ -11,7 +11,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from raftdjango.cli.commands import autobackup
-from raftdjango.hosting.systemd.files import DAILY_BACKUP, REHEARSAL
+from raftdjango.hosting.systemd.units import DAILY_BACKUP, REHEARSAL
 from raftdjango.ops.autobackup import daily, scheduler
 from tests.raftdjango.ops.backups.sites import (
     ALIASES,

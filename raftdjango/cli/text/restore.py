@@ -201,7 +201,7 @@ class RestorePrinter(SourcePrinter):
             self._dialog.say(
                 f"The uploaded files in {', '.join(plan.file_storage_aliases)} will not be "
                 "restored, so restored rows may refer to files that have since been deleted or "
-                "replaced. Use restore --all to restore the files too."
+                "replaced. If the backup has those files too, use restore --all."
             )
         if fields := find_unreplicated_file_fields():
             self._dialog.say(

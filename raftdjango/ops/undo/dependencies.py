@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from raftdjango.formats.sql.schema import TableDefinition
+    from raftdjango.ops.missing_rows.links import Link
     from raftdjango.ops.undo.references import Reference
     from raftdjango.ops.undo.rows import Key, Values
     from raftdjango.ops.undo.store import Item, Store
@@ -121,7 +122,13 @@ class Dependencies:
     def _check_parent(self, item: Item, reference: Reference, columns: tuple[str, ...]) -> None:
         assert item.target
         values = tuple(item.target[name] for name in columns)
-        parent = self._find_parent(reference, values, item.first_commit)
+        alias, table, key = item.row.id
+        predates_change = _may_dangle(reference.link) and self._writes_in(alias).is_unchanged(
+            table, key, columns, since=0
+        )
+        parent = self._find_parent(
+            reference, values, item.first_commit, predates_change=predates_change
+        )
         if isinstance(parent, Problem):
             conflict = Conflict(item.row.id, parent.reason, columns, *parent[1:])
             self._store.leave(item.number, conflict)
@@ -134,7 +141,7 @@ class Dependencies:
                 self._store.relate(item.number, parent.number, Relation.COMPLETES)
 
     def _look_up_parent(
-        self, reference: Reference, values: Key, commit: int
+        self, reference: Reference, values: Key, commit: int, *, predates_change: bool
     ) -> Item | Problem | None:
         child_alias, parent_alias, link = reference
         journal = self._writes_in(child_alias).journal
@@ -145,7 +152,9 @@ class Dependencies:
         if not found or not (target := self._target(reference)):
             return None
         since = self._translate(commit, child_alias, parent_alias)
-        parent = target.find_parent(found[0], since, is_enforced=link.is_enforced)
+        parent = target.find_parent(
+            found[0], since, is_enforced=link.is_enforced, predates_change=predates_change
+        )
         if target.has_dangling_references:
             self.fragile[parent_alias].add(link.parent)
         return parent
@@ -187,9 +196,8 @@ class Dependencies:
         writes = self._writes_in(child.alias)
         target = self._target(reference)
         assert target
-        may_dangle = not link.is_enforced and link.kind is not LinkKind.TREE
         keeps_value = parent.is_replaced and not parent.alters(link.parent_columns)
-        if (may_dangle or keeps_value) and not target.passes_value_on(parent):
+        if (_may_dangle(link) or keeps_value) and not target.passes_value_on(parent):
             since = self._translate(parent.first_commit, parent_alias, child.alias)
             if writes.is_unchanged(child.table, child.key, columns, since):
                 return
@@ -204,6 +212,10 @@ class Dependencies:
             self._store.relate(child.number, parent, Relation.SELECTS)
         elif child.row.action is self._store.get(parent).row.action is Action.REMOVE:
             self._store.relate(parent, child.number, Relation.HOLDS, Relation.SELECTS)
+
+
+def _may_dangle(link: Link) -> bool:
+    return not link.is_enforced and link.kind is not LinkKind.TREE
 
 
 class _Outgoing:

@@ -105,11 +105,14 @@ class Target:
 
     # The parent of a returning reference
 
-    def find_parent(self, value: Key, since: int, *, is_enforced: bool) -> Item | Problem | None:
+    def find_parent(
+        self, value: Key, since: int, *, is_enforced: bool, predates_change: bool
+    ) -> Item | Problem | None:
         """Check that a value will belong to the row that had it at the commit `since`.
 
         Return the row of the plan that brings the value back, or that gives it up if no row had it.
-        Return None if no such row is needed.
+        Return None if no such row is needed. If the reference `predates_change`, it may also lose a
+        parent that it had only because of the change.
         """
         if not self._log:
             return Problem(Reason.MIGRATED, detail=self._definition.name)
@@ -117,9 +120,11 @@ class Target:
         if len(givers) == 1 and not self._has_others_changes:
             return givers[0]
         loss = next(self._losses(value, since), None)
-        if not givers:
-            return self._check_holder(value, since, loss, is_enforced=is_enforced)
-        return self._check_givers(givers, since, loss)
+        if givers:
+            return self._check_givers(givers, since, loss)
+        return self._check_holder(
+            value, since, loss, is_enforced=is_enforced, predates_change=predates_change
+        )
 
     def _check_givers(
         self, givers: Sequence[Item], since: int, loss: Write | None
@@ -133,7 +138,13 @@ class Target:
         return self._replaced(key, [loss, *changes])
 
     def _check_holder(
-        self, value: Key, since: int, loss: Write | None, *, is_enforced: bool
+        self,
+        value: Key,
+        since: int,
+        loss: Write | None,
+        *,
+        is_enforced: bool,
+        predates_change: bool,
     ) -> Item | Problem | None:
         holder = self._holder(value)
         item = self._store.find(self._id(holder)) if holder else None
@@ -141,7 +152,7 @@ class Target:
             return self._check_unaffected_holder(holder, since, loss)
         if loss:
             return Problem(Reason.PARENT_GONE, self._id(loss.key), self._later([loss]))
-        if is_enforced or (holder and not self._changes(holder, since)):
+        if is_enforced or (holder and not predates_change and not self._changes(holder, since)):
             return Problem(Reason.PARENT_GONE, self._id(holder or value))
         self.has_dangling_references = True  # The reference had no parent before either.
         return item

@@ -7,10 +7,12 @@ from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage
 from django.db import transaction
 
+from raftdjango.backends.node_client.origins import originating
+from raftdjango.formats.entries.origins import OriginKind
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.undo.plan import plan_undo
 from raftdjango.ops.undo.rows import Counts
-from tests.raftdjango.ops.undo.site import dump, query, uses_desk
+from tests.raftdjango.ops.undo.site import SOMEONE_ELSE, dump, query, uses_desk
 
 pytestmark = [pytest.mark.extended, uses_desk]
 
@@ -108,6 +110,25 @@ def test_a_reference_that_dangled_before_the_change_may_dangle_again(site, m, ki
     assert site.undo(site.run(lambda: register(m))) == Counts(remove=1)
     assert site.undo(deletion) == Counts(restore=1)
     assert site.undo(site.last) == Counts(remove=1)
+
+
+@pytest.mark.parametrize("kind", ["no constraint", "generic", "other database"])
+def test_an_orphan_returns_although_the_change_had_first_given_it_a_parent(site, m, kind):
+    orphan = CHILDREN[kind](m, register(m))
+    site.run(m.Team.objects.all().delete)
+    mistake = site.run(lambda: register(m), orphan.delete)
+    assert site.undo(mistake) == Counts(restore=1, remove=1)
+    assert site.undo(site.last) == Counts(restore=1, remove=1)
+
+
+@pytest.mark.parametrize("kind", ["no constraint", "generic", "other database"])
+def test_a_child_that_someone_added_to_the_changes_parent_does_not_become_an_orphan(site, m, kind):
+    def add_child():
+        with originating(OriginKind.REQUEST, SOMEONE_ELSE):
+            return CHILDREN[kind](m, m.Team.objects.get())
+
+    mistake = site.run(lambda: register(m), lambda: add_child().delete())
+    assert reasons(site, mistake) == ["parent_gone"]
 
 
 def test_a_returning_row_does_not_adopt_the_orphan_of_a_stranger(site, m):
@@ -224,6 +245,34 @@ def test_a_row_never_returns_with_the_file_of_a_stranger(site, m, storage):
     mistake = site.run(m.Scan.objects.create(file=ContentFile(b"mine", "a.txt")).delete)
     site.run(lambda: storage.delete("a.txt"), lambda: storage.save("a.txt", ContentFile(b"theirs")))
     assert reasons(site, mistake) == ["parent_replaced"]
+
+
+with_nested_names = pytest.mark.parametrize(
+    ("old", "new"), [("a/b", "a/b/c/d"), ("a/b/c/d", "a/b")]
+)
+
+
+@with_nested_names
+def test_a_file_and_a_directory_never_share_a_name(site, m, storage, old, new):
+    scan = m.Scan.objects.create(file=storage.save(old, ContentFile(b"mine")))
+    mistake = site.run(scan.delete, lambda: storage.delete(old))
+    for name in ("a/b.txt", "a/b0"):
+        storage.save(name, ContentFile(b""))
+    later = site.run(lambda: storage.save(new, ContentFile(b"theirs")))
+    with plan_undo([mistake]) as plan:
+        assert [(item.reason, item.later) for item in plan.conflicts()] == [
+            ("constraint", later.id),
+            ("depends", None),
+        ]
+    site.undo(later)
+    assert site.undo(mistake) == Counts(restore=2)
+
+
+@with_nested_names
+def test_a_file_returns_if_the_undo_also_frees_its_path(site, storage, old, new):
+    storage.save(old, ContentFile(b"old"))
+    mistake = site.run(lambda: storage.delete(old), lambda: storage.save(new, ContentFile(b"new")))
+    assert site.undo(mistake) == Counts(restore=1, remove=1)
 
 
 def test_a_name_that_the_change_gave_to_another_file_goes_with_both_rows(site, m, storage):

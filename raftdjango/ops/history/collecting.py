@@ -76,22 +76,28 @@ class Undo(NamedTuple):
     origin: Origin
     time_ms: int
 
+    @property
+    def is_partial(self) -> bool:
+        """Whether the undo has left some rows, or has not finished."""
+        name = self.origin.name
+        return name.startswith(PARTIAL_PREFIX) or name.endswith(UNFINISHED_SUFFIX)
+
 
 class Undos:
     """The undos in some part of the log. Add the main database's commits first."""
 
     def __init__(self) -> None:
-        self._undos: dict[bytes, Undo] = {}
+        self.by_origin: dict[bytes, Undo] = {}
 
     def add(self, alias: str, entry: FeedEntry, origin: Origin | None) -> None:
         """Record an entry if it is a commit of an undo. Adding an entry again has no effect."""
         if not (origin and origin.undoes and is_commit(entry)):
             return
         origin_id = proposal_id_of(entry.command or b"")[ORIGIN_SLICE]
-        undo = self._undos.get(origin_id) or Undo(
+        undo = self.by_origin.get(origin_id) or Undo(
             ChangeId(alias, entry.index), origin, entry.time_ms
         )
-        self._undos[origin_id] = undo._replace(origin=_merge(undo.origin, origin))
+        self.by_origin[origin_id] = undo._replace(origin=_merge(undo.origin, origin))
 
     def of(self, origin_id: bytes, named: ChangeId | None = None) -> tuple[ChangeId | None, bool]:
         """Return the undo of a change that is still in effect, and whether it is partial.
@@ -99,15 +105,13 @@ class Undos:
         The commits of an earlier release share origin ids, so the undo must also have `named` them.
         """
         candidates = []
-        for own_id, undo in self._undos.items():
-            name = undo.origin.name
-            names = name.removeprefix(PARTIAL_PREFIX).split(", ")
+        for own_id, undo in self.by_origin.items():
+            names = undo.origin.name.removeprefix(PARTIAL_PREFIX).split(", ")
             if origin_id not in undo.origin.undoes or (named and str(named) not in names):
                 continue
             redo, is_partly_redone = self.of(own_id)
             if redo is None or is_partly_redone:
-                is_partial = name.startswith(PARTIAL_PREFIX) or name.endswith(UNFINISHED_SUFFIX)
-                is_whole = redo is None and not is_partial
+                is_whole = redo is None and not undo.is_partial
                 candidates.append((is_whole, undo.time_ms, undo.id))
         if not candidates:
             return None, False

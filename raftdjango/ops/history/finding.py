@@ -36,11 +36,12 @@ from raftdjango.utils.advice import command, instruction
 from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
 
     from raftdjango.formats.archive import Timeline
     from raftdjango.formats.entries.feed import FeedEntry
     from raftdjango.ops.history.changes import Change, Source
+    from raftdjango.ops.history.collecting import Undo
     from raftdjango.ops.history.commits import Gap
     from raftdjango.utils.files.progress import ProgressCallback
 
@@ -110,6 +111,20 @@ def find_commits(
         if entry.command and _origin_id(entry) == origin_id:
             builder.add(alias, entry, read_origin(entry.command))
     return builder.build(Undos(), machine_names(), is_whole=False)
+
+
+def find_undos(since_ms: int, skipped_aliases: Collection[str]) -> dict[bytes, Undo]:
+    """Return the undos since about a time, by origin id, or none if the archive has a gap."""
+    undos = Undos()
+    collector = Collector([], undos)
+    gaps: list[Gap] = []
+    for alias in archived_aliases():
+        if alias not in skipped_aliases:
+            timeline = current_timeline(alias)
+            first = index_at(timeline, since_ms)
+            collector.read(alias, read_entries(timeline, first, last_entry_index(timeline), gaps))
+    # A gap may hide the undo of an undo.
+    return {} if gaps else undos.by_origin
 
 
 def split_change(change: Change, *, source: Source = OWN_HISTORY) -> Iterator[Change]:

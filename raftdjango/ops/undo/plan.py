@@ -29,6 +29,7 @@ from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.history.changes import ChangeKind
+from raftdjango.ops.history.finding import find_undos
 from raftdjango.ops.history.naming import TableNames
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.ops.history.window import current_timeline
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
 
     from raftdjango.formats.entries.feed import FeedEntry
     from raftdjango.ops.history.changes import Change
+    from raftdjango.ops.history.collecting import Undo
     from raftdjango.ops.undo.applying import UndoResult
     from raftdjango.ops.undo.journal import StepProgress
     from raftdjango.ops.undo.rows import Row
@@ -86,6 +88,8 @@ def plan_undo(
         with _reporting_scratch_errors(directory):
             plan = UndoPlan(changes, models, directory, resources)
         plan.replan(progress)
+        if any(conflict.later for conflict in plan.conflicts()) and plan.read_other_undos():
+            plan.replan(progress)
         yield plan
 
 
@@ -114,6 +118,7 @@ class UndoPlan:
         self._resources = resources
         self._store = resources.enter_context(closing(Store(directory / "plan.sqlite3")))
         self._journals: dict[str, Journal] = {}
+        self._other_undos: dict[bytes, Undo] = {}
         self._consulted: dict[str, set[str]] = {}
         self._fragile: dict[str, set[str]] = {}
         """The tables in which any write may affect the plan, by alias."""
@@ -182,11 +187,29 @@ class UndoPlan:
 
     def catch_up(self, progress: StepProgress = no_step_progress) -> None:
         """Take the archive's latest writes into account. This may change the whole plan."""
-        results = [self._read_archive(alias, progress) for alias in self._journals]
-        if any(results):
+        results = [self.read_archive(alias, progress) for alias in self._journals]
+        if (self._other_undos and self.read_other_undos()) or any(results):
             self.replan(progress)
 
-    def _read_archive(self, alias: str, progress: StepProgress) -> bool:
+    def read_other_undos(self) -> bool:
+        """Find the undos that a journal has not seen, and return whether they call for `replan()`.
+
+        This reads the archives of all databases, so it is worthwhile only if there are conflicts.
+        """
+        journals = self._journals
+        since_ms = min(change.time_ms for change in self.changes)
+        found = find_undos(since_ms, journals.keys() if len(journals) == 1 else ())
+        earlier = self._other_undos
+        self._other_undos = {
+            origin_id: undo
+            for origin_id, undo in found.items()
+            if origin_id not in self.origin_ids
+            and any(origin_id not in journal.undos for journal in journals.values())
+        }
+        return self._other_undos != earlier
+
+    def read_archive(self, alias: str, progress: StepProgress, last: int | None = None) -> bool:
+        """Call `advance()` with the archive's entries up to a log index, or with all of them."""
         timeline = current_timeline(alias)
         if timeline.name != self._journals[alias].timeline_name:
             raise OperationAborted(
@@ -197,7 +220,7 @@ class UndoPlan:
                 % {"alias": alias}
             )
         start = self._journals[alias].index
-        last = timeline.end.last
+        last = last or timeline.end.last
         report = progress(gettext("Looking for later writes"))
         entries = timeline.entries(start + 1, last)
         return self.advance(alias, entries, lambda index: report(index - start, last - start))
@@ -240,12 +263,16 @@ class UndoPlan:
             path = self.directory / f"copy-{len(self._journals)}.sqlite3"
             journal = Journal(scope, timeline, path, progress)
             self._journals[alias] = self._resources.enter_context(closing(journal))
-            self._read_archive(alias, progress)
+            self.read_archive(alias, progress)
         return self._journals[alias]
 
     def _plan(self, progress: StepProgress) -> None:
         auto_now = auto_now_columns()
-        writes_in = cache(lambda alias: EffectiveWrites(self._journal(alias, progress), auto_now))
+        writes_in = cache(
+            lambda alias: EffectiveWrites(
+                self._journal(alias, progress), auto_now, self._other_undos
+            )
+        )
         store = self._store
         store.clear()
         self._collect([writes_in(alias) for alias in self._written_aliases()], progress)

@@ -4,6 +4,9 @@ An undo records the origins that it undoes, but it may have skipped rows, or cov
 origin's commits. The decision is therefore made for each row: the undo's writes cancel the latest
 writes of those origins if together they leave the row as it was. The undo of an undo is considered
 first, so an undo that has been undone cancels nothing.
+
+An undo leaves no trace in a database in which the change's writes had no net effect. The undos of
+the other databases therefore count too.
 """
 
 from __future__ import annotations
@@ -13,13 +16,14 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from raftdjango.ops.missing_rows.trees import find_trees
+from raftdjango.ops.undo.commits import Undo
 from raftdjango.ops.undo.writes import Kind, is_same
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
 
     from raftdjango.ops.history.changes import ChangeId
-    from raftdjango.ops.undo.commits import Undo
+    from raftdjango.ops.history.collecting import Undo as ListedUndo
     from raftdjango.ops.undo.journal import Journal
     from raftdjango.ops.undo.rows import Key, Values
     from raftdjango.ops.undo.writes import Write
@@ -28,18 +32,23 @@ if TYPE_CHECKING:
 class EffectiveWrites:
     """Filters the histories of a journal's rows. It is valid until the journal advances."""
 
-    def __init__(self, journal: Journal, auto_now: Mapping[str, Collection[str]]) -> None:
+    def __init__(
+        self,
+        journal: Journal,
+        auto_now: Mapping[str, Collection[str]],
+        other_undos: Mapping[bytes, ListedUndo],
+    ) -> None:
         self.journal = journal
         self.auto_now = auto_now
         self.trees = find_trees()
         self._undos_by_origin: dict[bytes, list[Undo]] = defaultdict(list)
         self._undone_origins: set[bytes] = set()
-        for undo in reversed(journal.undos.values()):
+        self._ranks = _rank(_merge_undos(journal, other_undos))
+        for undo in self._ranks:
             for origin_id in (undo.origin_id, *undo.undoes):
                 self._undos_by_origin[origin_id].append(undo)
             if undo.origin_id not in self._undone_origins:
                 self._undone_origins.update(undo.undoes)
-        self._ranks = _rank(list(journal.undos.values()))
 
     def counters(self, table: str) -> Collection[str]:
         """Return the columns from which an undo subtracts what the change has added."""
@@ -107,6 +116,16 @@ def _candidates(undo: Undo, history: Sequence[Write], origins: Mapping[int, byte
         for write in history
         if origins.get(write.step) in undo.undoes and write.commit < undo.first_commit
     ]
+
+
+def _merge_undos(journal: Journal, others: Mapping[bytes, ListedUndo]) -> list[Undo]:
+    """Return the journal's undos in log order, and place the others among them by their time."""
+    undos = dict(journal.undos)
+    for origin_id, other in others.items():
+        position = journal.first_commit_since(other.time_ms)
+        undo = Undo(origin_id, position, other.origin.undoes, other.is_partial)
+        undos.setdefault(origin_id, undo)
+    return sorted(undos.values(), key=lambda undo: undo.first_commit)
 
 
 def _rank(undos: Sequence[Undo]) -> dict[Undo, int]:

@@ -10,6 +10,7 @@ from django.apps import apps
 from django.db import connections
 from django.test import modify_settings
 
+from raftdjango.ops.history import finding
 from raftdjango.ops.undo import applying, plan
 from tests.raftdjango.ops.undo.site import APP, Recorder, Router, Site
 
@@ -40,7 +41,9 @@ def site(m: Any, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch)
     for alias, recorder in recorders.items():
         (tmp_path / "raft" / alias).mkdir(parents=True)
         monkeypatch.setattr(recorder.applier, "apply_batch", recorder.apply_batch)
-    monkeypatch.setattr(plan, "current_timeline", lambda alias: recorders[alias].timeline())
+    for module in (finding, plan):
+        monkeypatch.setattr(module, "current_timeline", lambda alias: recorders[alias].timeline())
+    monkeypatch.setattr(finding, "archived_aliases", lambda: list(recorders))
     monkeypatch.setattr(
         applying,
         "recent_entries",

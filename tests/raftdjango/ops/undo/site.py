@@ -119,7 +119,7 @@ class Site:
         """The change of the latest request or undo."""
 
     @contextmanager
-    def _recording(self) -> Iterator[None]:
+    def recording(self) -> Iterator[None]:
         starts = {alias: len(recorder.entries) for alias, recorder in self.recorders.items()}
         yield
         builder = ChangeBuilder()
@@ -138,7 +138,7 @@ class Site:
 
     @contextmanager
     def request(self) -> Iterator[None]:
-        with self._recording(), originating(OriginKind.REQUEST, "POST test/"):
+        with self.recording(), originating(OriginKind.REQUEST, "POST test/"):
             yield
 
     def run(self, *functions: Callable[[], object]) -> Change:
@@ -164,7 +164,7 @@ class Site:
 
     def undo(self, *changes: Change, models: tuple[str, ...] = (), skip: bool = False) -> Any:
         """Undo some changes, and return the counts. Conflicts are an error unless skipped."""
-        with self._recording(), plan_undo(changes, models) as plan:
+        with self.recording(), plan_undo(changes, models) as plan:
             assert skip or list(plan.conflicts()) == []
             return plan.apply(skip_conflicts=skip).counts
 

@@ -6,6 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from raftdjango.backends.node_client.origins import originating
+from raftdjango.formats.entries.origins import OriginKind
+from raftdjango.ops.undo.applying import PlanChanged
+from raftdjango.ops.undo.plan import plan_undo
 from raftdjango.ops.undo.rows import Counts
 from tests.raftdjango.ops.undo.site import dump, uses_desk
 
@@ -40,6 +44,54 @@ def test_a_later_change_blocks_only_while_it_is_in_effect(site, tickets, stateme
         later = site.last
     site.undo(mistake)
     assert dump() == before
+
+
+@pytest.fixture
+def invoices(site, m):
+    m.Team.objects.bulk_create(m.Team(slug=slug) for slug in "abc")
+    m.Invoice.objects.create(team_id="a")
+    return m.Invoice.objects
+
+
+@pytest.mark.parametrize("slugs", ["b", "cb"], ids=["saved again", "changed and changed back"])
+def test_an_undo_counts_in_a_database_in_which_it_had_nothing_to_write(site, m, invoices, slugs):
+    mistake = site.run(lambda: invoices.update(team_id="b"))
+    with site.request():
+        m.Tag.objects.create()
+        for slug in slugs:
+            invoices.update(team_id=slug)
+    later = site.last
+    for is_blocked in (True, False, True):
+        assert len(site.conflicts(mistake)) == is_blocked
+        site.undo(later)
+        later = site.last
+    assert site.undo(mistake) == Counts(revert=1)
+
+
+def test_a_partial_undo_does_not_count_in_another_database(site, m, invoices):
+    mistake = site.run(lambda: invoices.update(team_id="b"))
+    later = site.run(m.Tag.objects.create, lambda: invoices.update(team_id="b"))
+    site.undo(later, models=("desk.Tag",))
+    assert len(site.conflicts(mistake)) == 1
+
+
+def test_an_undo_does_not_cover_the_later_saves_of_a_running_process(site, m, invoices):
+    mistake = site.run(lambda: invoices.update(team_id="b"))
+    with originating(OriginKind.REQUEST, "POST test/"):
+        with site.recording():
+            m.Tag.objects.create()
+        site.undo(site.last)
+        invoices.update(team_id="b")
+    assert len(site.conflicts(mistake)) == 1
+
+
+def test_a_save_that_is_in_effect_again_after_the_preview_stops_the_undo(site, m, invoices):
+    mistake = site.run(lambda: invoices.update(team_id="b"))
+    site.undo(site.run(m.Tag.objects.create, lambda: invoices.update(team_id="b")))
+    with plan_undo([mistake]) as plan:
+        site.undo(site.last)
+        with pytest.raises(PlanChanged):
+            plan.apply()
 
 
 def test_a_second_undo_has_nothing_to_do_until_the_first_is_undone(site, tickets):

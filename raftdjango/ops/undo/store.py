@@ -193,6 +193,10 @@ class Store:
         """Return whether a row has a conflict."""
         return bool(self._execute("SELECT 1 FROM conflicts WHERE number = ?", (number,)).fetchall())
 
+    def is_written(self, number: int) -> bool:
+        """Return whether a row is selected and has no conflict."""
+        return self._is_selected(number) and not self.is_left(number)
+
     def spread_conflicts(self) -> None:
         """Leave the rows that depend on a row that is left or is not selected."""
         sql = (

@@ -11,6 +11,7 @@ The cluster receives exactly the statements of the last trial, in which nothing 
 from __future__ import annotations
 
 import sqlite3
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from django.utils.translation import gettext
@@ -20,6 +21,7 @@ from raftdjango.formats.sql.schema import unique_indexes
 from raftdjango.ops.missing_rows.templates import write_command
 from raftdjango.ops.undo.rows import Action, Conflict, Reason, RowId
 from raftdjango.ops.undo.writes import equal_sql, placeholders
+from raftdjango.storage.tables import AFTER_SLASH, FILE_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -70,15 +72,19 @@ class Trial:
                         self._leave(item, error)
             self._retrace(blocked)
             if not self._has_failed:
-                self._check_page_urls()
+                self._check_paths()
         except _RolledBack:
             pass
         finally:
             self._copy.rollback()
         return not self._has_failed
 
-    def _check_page_urls(self) -> None:
-        for number, conflict in find_url_conflicts(self._writes, self._store):
+    def _check_paths(self) -> None:
+        """Check the URLs of pages and the names of files, which no constraint covers."""
+        for number, conflict in [
+            *find_url_conflicts(self._writes, self._store),
+            *_find_file_conflicts(self._writes, self._store),
+        ]:
             self._has_failed = True
             self._store.leave(number, conflict)
 
@@ -192,6 +198,26 @@ def _statement(table: TableDefinition, item: Item, values: Values | None) -> tup
     assignments = equal_sql(columns, values.values(), ", ")
     sql = f"{write_command('UPDATE', table)} {name} SET {assignments} WHERE {has_key}"
     return sql, [*values.values(), *key]
+
+
+def _find_file_conflicts(writes: EffectiveWrites, store: Store) -> Iterator[tuple[int, Conflict]]:
+    """Yield the numbers and conflicts of the restored files that would clash with a directory."""
+    alias = writes.journal.alias
+    select = f"SELECT bucket, name FROM main.{FILE_TABLE} WHERE bucket = ? AND name"
+    for number, row, *_ in store.items(alias, FILE_TABLE):
+        if row.action is not Action.RESTORE or not store.is_written(number):
+            continue
+        bucket, name = row.id.key
+        directories = list(map(str, PurePosixPath(name).parents))
+        for other in writes.journal.copy.execute(
+            f"{select} IN ({', '.join(placeholders(directories))})"
+            f" UNION ALL {select} > ? AND name < ? LIMIT 1",
+            (bucket, *directories, bucket, f"{name}/", name + AFTER_SLASH),
+        ).fetchall():
+            rival = RowId(alias, FILE_TABLE, other)
+            later = writes.last_writer(FILE_TABLE, other, ("name",))
+            detail = gettext("a file and a directory would have the same name")
+            yield number, Conflict(row.id, Reason.CONSTRAINT, ("name",), rival, later, detail)
 
 
 def find_url_conflicts(writes: EffectiveWrites, store: Store) -> list[tuple[int, Conflict]]:

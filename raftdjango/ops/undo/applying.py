@@ -8,6 +8,8 @@ these steps:
    plan, it makes the plan again.
 3. It stops unless the operator has accepted every write and every conflict of that plan.
 4. It writes. If it has lost the lock meanwhile, and a new entry concerns the plan, it starts over.
+5. It commits. If it loses the lock at that very moment, the applier rejects the commit after any
+   write that has changed a table. A save that changes nothing can only be reported afterward.
 
 The undo's own commits reach the journal in the same way, after which their rows count as done. A
 large undo thus continues exactly as a repeated command would after an interruption.
@@ -53,6 +55,7 @@ from raftdjango.ops.undo.writing import (
     written_tables,
 )
 from raftdjango.storage.tables import FILE_TABLE
+from raftdjango.utils.advice import instruction
 from raftdjango.utils.files.progress import no_progress
 
 if TYPE_CHECKING:
@@ -235,6 +238,8 @@ class _Undo:
                 is_finished=len(rows) == plan.total.writes,
             )
         self._count_commit(alias, rows, altered)
+        if rows:
+            self._check_unseen_saves(alias, rows)
         return has_more
 
     def _count_commit(self, alias: str, rows: list[Row], altered: int) -> None:
@@ -251,6 +256,26 @@ class _Undo:
         result.counts = result.counts.plus(written)
         result.altered += altered
         self._accepted.difference_update(map(self._fingerprint, rows))
+
+    def _check_unseen_saves(self, alias: str, rows: list[Row]) -> None:
+        """Fail if an entry between the last check and the commit has made a conflict of a row."""
+        plan = self._plan
+        last = replication_of(connections[alias]).last_index - 1
+        if not self._read_entries(alias, last):
+            self._is_stale |= plan.read_archive(alias, self._progress, last)
+        if not self._is_stale:
+            return
+        plan.replan()
+        if not {row.id for row in rows}.isdisjoint(conflict.row for conflict in plan.conflicts()):
+            raise OperationAborted(
+                gettext(
+                    "Someone saved one of these rows at the moment when the undo lost the write "
+                    "lock, so the undo has reverted values that may have been chosen on purpose. "
+                    "To get them back, %(advice)s. You can then undo the change again, which "
+                    "shows the conflict."
+                )
+                % {"advice": instruction("undo", str(self.result.id))}
+            )
 
     # Keeping the plan current
 
@@ -290,7 +315,7 @@ class _Undo:
 
     def _read_entries(self, alias: str, last: int) -> bool:
         while (index := self._plan.indexes[alias]) < last:
-            entries = recent_entries(alias, index)
+            entries = [entry for entry in recent_entries(alias, index) if entry.index <= last]
             if not entries:
                 return False
             self._is_stale |= self._plan.advance(alias, entries)

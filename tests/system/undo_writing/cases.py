@@ -205,6 +205,42 @@ def a_write_after_the_lock_is_lost_stops_the_undo():
         assert Tenant.objects.get(pk=tenant.pk).slug == later_slug
 
 
+def a_save_between_the_last_check_and_the_commit_is_reported():
+    for entries in (applying.recent_entries, lambda alias, after: []):
+        tenant = Tenant.objects.create(slug="unchecked")
+        with request() as change:
+            tenant.slug = "confirmed"
+            tenant.save()
+        with (
+            mock.patch.object(applying, "recent_entries", entries),
+            before_calls(applying, "undo_name", partial(lose_locks_to, tenant)),
+            pytest.raises(OperationAborted, match="saved one of these rows") as raised,
+        ):
+            undo(change)
+        undo_id = find_change(change.id).undone_by
+        assert f"undo {undo_id}" in str(raised.value)
+        undo(SimpleNamespace(id=undo_id))
+        assert Tenant.objects.get(pk=tenant.pk).slug == "confirmed"
+        assert [conflict.reason for conflict in conflicts(change)] == [Reason.SAVED_AGAIN]
+        tenant.delete()
+
+
+def a_save_of_another_row_just_before_the_commit_is_harmless():
+    other = Tenant.objects.create(slug="bystander")
+    with request() as change:
+        Tenant.objects.create(slug="unwanted")
+    with before_calls(applying, "undo_name", partial(lose_locks_to, other)):
+        assert undo(change).counts == Counts(remove=1)
+
+
+def lose_locks_to(row):
+    """Drop the write lock and the row locks, as a new leader does, and let someone save a row."""
+    executor = replication_of(connections["default"]).transaction.executor
+    executor.close_local()
+    executor.lock.release_all()
+    elsewhere(transaction.atomic(row.save))
+
+
 def a_write_that_the_preview_did_not_show_stops_the_undo():
     with request() as creation:
         Tenant.objects.create(slug="taken")
@@ -568,6 +604,17 @@ def a_purge_just_before_the_commit_leaves_no_broken_file():
     assert read("logos", "racing.txt") is None
     undo(change)
     assert read("logos", "racing.txt") == b"racing"
+
+
+def a_last_moment_directory_keeps_a_file_from_returning():
+    storage = storages["logos"]
+    storage.save("reports", ContentFile(b"mine"))
+    with request() as change:
+        storage.delete("reports")
+    upload = partial(storage.save, "reports/may.txt", ContentFile(b"theirs"))
+    with just_before_the_lock(upload), pytest.raises(PlanChanged):
+        undo(change)
+    assert "reports" not in storage.listdir("")[1]
 
 
 def a_reused_name_in_a_remote_storage_is_a_conflict():

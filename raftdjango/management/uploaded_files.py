@@ -10,8 +10,7 @@ from typing import Any
 from django.core.management import CommandError
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from raftdjango.conf import extra_aliases
-from raftdjango.integration.checks.storages import storage_databases
+from raftdjango.conf import extra_aliases, storage_databases
 from raftdjango.models import ChannelMessage
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 

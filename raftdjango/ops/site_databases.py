@@ -10,9 +10,8 @@ from django.db import DEFAULT_DB_ALIAS
 from django.utils.module_loading import import_string
 
 from raftdjango.cache import ReplicatedCache
-from raftdjango.conf import extra_aliases, group_of, replicated_aliases
+from raftdjango.conf import extra_aliases, group_of, replicated_aliases, storage_databases
 from raftdjango.formats.archive.reader import main_group
-from raftdjango.integration.checks.storages import storage_databases
 from raftdjango.ops.errors import UsageError
 
 if TYPE_CHECKING:

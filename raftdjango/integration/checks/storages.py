@@ -13,7 +13,6 @@ from raftdjango.conf import (
     PUBLIC_PREFIXES_OPTION,
     RESERVED_FOR,
     SERVER_CHECKS,
-    STORAGE_BACKEND,
     aliases_with_public_prefixes,
     describe_cache_only,
     how_to_add_database,
@@ -28,10 +27,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from django.core.checks import CheckMessage
-
-__all__ = ["BACKEND", "check_storages", "storage_databases"]
-
-BACKEND = STORAGE_BACKEND
 
 PUBLIC_FILES_MIDDLEWARE = "raftdjango.middleware.PublicFilesMiddleware"
 

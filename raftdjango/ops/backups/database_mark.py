@@ -18,11 +18,10 @@ from django.db import DEFAULT_DB_ALIAS, router
 from django.utils.translation import gettext
 
 from raftdjango.backends.node_client.local_database import connect_read_only
-from raftdjango.conf import database_path, group_of, replicated_aliases
+from raftdjango.conf import database_path, group_of, replicated_aliases, storage_databases
 from raftdjango.formats.system_tables.schema import project_tables_and_views
 from raftdjango.formats.system_tables.site_tables import RETIRED_TABLE
 from raftdjango.formats.system_tables.transient import TRANSIENT_TABLES
-from raftdjango.integration.checks.storages import storage_databases
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:

@@ -21,9 +21,8 @@ from raftdjango.backends.node_client.local_database import (
     has_project_tables,
     local_state,
 )
-from raftdjango.conf import database_path, get_settings, main_alias
+from raftdjango.conf import database_path, get_settings, main_alias, storage_databases
 from raftdjango.formats.sql.schema import has_table
-from raftdjango.integration.checks.storages import storage_databases
 from raftdjango.ops import clone
 from raftdjango.ops.errors import OperationAborted, RestoreUncertain
 from raftdjango.ops.health.audit_trail import record_event

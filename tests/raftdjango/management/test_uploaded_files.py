@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from django.core.management import CommandError, call_command
 
-from raftdjango.integration.checks.storages import BACKEND
+from raftdjango.conf import STORAGE_BACKEND
 
 
 class OnlyMessagesRouter:
@@ -17,7 +17,7 @@ class OnlyMessagesRouter:
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_the_channel_layers_table_does_not_count_as_project_data(settings):
-    storage = {"BACKEND": BACKEND, "OPTIONS": {"database": "other"}}
+    storage = {"BACKEND": STORAGE_BACKEND, "OPTIONS": {"database": "other"}}
     settings.STORAGES = settings.STORAGES | {"default": storage}
     settings.DATABASE_ROUTERS = [OnlyMessagesRouter()]
     with pytest.raises(CommandError, match="contains only uploaded files"):

@@ -9,7 +9,7 @@ from django.test import AsyncClient
 from django.urls import re_path
 
 from raftdjango.consistency import local
-from raftdjango.integration.checks import check_public_files
+from raftdjango.integration.checks.storages import check_public_files
 from raftdjango.testing.faults import failed_wait, inject
 from tests.raftdjango.storage.conftest import file_tables
 

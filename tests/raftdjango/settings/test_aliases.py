@@ -8,7 +8,7 @@ import pytest
 from django import conf
 
 from raftdjango.conf import ENGINE, READ_ONLY_ENGINE
-from raftdjango.integration.checks import check_aliases
+from raftdjango.integration.checks.databases import check_aliases
 from raftdjango.settings.aliases import Aliases, redirect
 from tests.raftdjango.settings.projects import SQLITE, configured, in_production, project
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from django.core.checks import run_checks
 
-from raftdjango.integration.checks import check_deploy_settings
+from raftdjango.integration.checks.settings import check_deploy_settings
 from raftdjango.settings.deploy import DEFAULTS, RULES, parse_deploy
 from raftdjango.utils.files.body_budget import BodyBudget
 from raftdjango.web.full_disk import create_budget

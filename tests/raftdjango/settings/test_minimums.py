@@ -5,7 +5,7 @@ import tomllib
 import pytest
 from packaging.requirements import Requirement
 
-from raftdjango.integration.checks import check_package_versions
+from raftdjango.integration.checks.django_internals import check_package_versions
 from raftdjango.settings import minimums
 from tests import ROOT
 from tests.support.package_versions import pretend_installed

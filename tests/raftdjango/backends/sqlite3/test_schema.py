@@ -16,7 +16,7 @@ from django.test.utils import isolate_apps
 
 from raftdjango.exceptions import NotReplicable, TransactionConflict
 from raftdjango.formats.entries import Insert, Statement
-from raftdjango.integration.checks import check_models
+from raftdjango.integration.checks.databases import check_models
 from tests.support.backend.blind_support import overtake
 from tests.support.backend.helpers import elsewhere, entries, far_key, kinds, raw
 from tests.support.backend.models import Account

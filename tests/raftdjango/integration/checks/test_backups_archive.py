@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.integration.checks import check_archive
+from raftdjango.integration.checks.backups import check_archive
 
 FILES = "django.core.files.storage.FileSystemStorage"
 

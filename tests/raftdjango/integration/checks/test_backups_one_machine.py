@@ -2,8 +2,9 @@
 
 import pytest
 
-from raftdjango.integration import checks
 from raftdjango.integration.checks import backups
+from raftdjango.integration.checks.backups import check_one_machine
+from raftdjango.integration.checks.security import check_deployment
 
 pytestmark = pytest.mark.extended
 
@@ -24,5 +25,5 @@ SITE = {"NODES": {"n1": "https://a:1"}, "DEPLOY": {"NAME": "shop"}, "DATA_DIR": 
 def test_data_without_a_copy_elsewhere(settings, monkeypatch, options, fields, expected):
     monkeypatch.setattr(backups, "fields_with_local_files", lambda: fields)
     settings.RAFTDJANGO = SITE | options
-    assert [message.id[-4:] for message in checks.check_one_machine()] == expected
-    assert "raftdjango.W045" not in [message.id for message in checks.check_deployment()]
+    assert [message.id[-4:] for message in check_one_machine()] == expected
+    assert "raftdjango.W045" not in [message.id for message in check_deployment()]

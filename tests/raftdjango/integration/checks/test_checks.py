@@ -15,8 +15,21 @@ from django.test import override_settings
 from django.test.utils import isolate_apps
 
 from raftdjango import conf
-from raftdjango.integration import checks
 from raftdjango.integration.checks import local_state
+from raftdjango.integration.checks.databases import (
+    check_databases,
+    check_models,
+    check_unadopted_files,
+)
+from raftdjango.integration.checks.local_state import check_local_state
+from raftdjango.integration.checks.middleware import check_middleware
+from raftdjango.integration.checks.production import check_production
+from raftdjango.integration.checks.security import (
+    check_deployment,
+    check_secret,
+    check_secret_length,
+)
+from raftdjango.integration.checks.settings import check_directories, check_settings
 from raftdjango.middleware import RetryMiddleware
 from raftdjango.models import ReplicatedModel
 from raftdjango.utils.files import permissions
@@ -52,14 +65,14 @@ def found(
     databases = databases or {"default": replicated()}
     with override_settings(RAFTDJANGO=raft, DATABASES=databases):
         messages = [
-            *checks.check_settings(),
-            *checks.check_directories(),
-            *checks.check_databases(),
-            *checks.check_models(),
-            *checks.check_unadopted_files(),
-            *checks.check_secret(),
-            *checks.check_secret_length(),
-            *(checks.check_deployment() if deploy else []),
+            *check_settings(),
+            *check_directories(),
+            *check_databases(),
+            *check_models(),
+            *check_unadopted_files(),
+            *check_secret(),
+            *check_secret_length(),
+            *(check_deployment() if deploy else []),
         ]
     return {str(message.id).removeprefix("raftdjango."): message for message in messages}
 
@@ -315,7 +328,7 @@ class TestDatabases:
         with mock.patch(
             "raftdjango.integration.checks.databases.apps.get_models", return_value=shown
         ):
-            return [*checks.check_databases(), *checks.check_models()]
+            return [*check_databases(), *check_models()]
 
 
 class TestDeployment:
@@ -351,9 +364,7 @@ class TestDeployment:
     ) -> None:
         settings.MIDDLEWARE = [f"raftdjango.middleware.{name}" for name in middleware]
         with override_settings(RAFTDJANGO=raft):
-            assert (
-                " ".join(str(message.id)[-4:] for message in checks.check_production()) == expected
-            )
+            assert " ".join(str(message.id)[-4:] for message in check_production()) == expected
 
     @pytest.mark.parametrize(
         ("backend", "fails"),
@@ -374,7 +385,7 @@ class TestDeployment:
             with override_settings(
                 RAFTDJANGO={"NODES": PEERS}, DATABASES={"default": replicated()}
             ):
-                errors = [item.msg for item in checks.check_local_state() if item.is_serious()]
+                errors = [item.msg for item in check_local_state() if item.is_serious()]
         assert ("Files uploaded to raftdjango.Invoice.pdf are" in "".join(errors)) == fails
 
     @pytest.mark.parametrize(
@@ -482,11 +493,11 @@ class TestMiddleware:
         self, order: list[str], identities: list[str]
     ) -> None:
         with override_settings(MIDDLEWARE=order):
-            messages = checks.check_middleware()
+            messages = check_middleware()
         assert [message.id for message in messages] == [f"raftdjango.{i}" for i in identities]
         assert all(message.hint for message in messages)
 
     def test_session_based_csrf_before_read_your_writes_gets_a_warning(self) -> None:
         with override_settings(MIDDLEWARE=[CSRF, FIRST], CSRF_USE_SESSIONS=True):
-            (message,) = checks.check_middleware()
+            (message,) = check_middleware()
         assert CSRF in message.msg

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftdjango.integration.checks import check_cookie_domains
+from raftdjango.integration.checks.production import check_cookie_domains
 
 pytestmark = pytest.mark.extended
 

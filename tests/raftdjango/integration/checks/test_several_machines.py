@@ -9,8 +9,10 @@ import pytest
 from django.core.cache.backends.locmem import LocMemCache
 
 from raftdjango.conf import ENGINE
-from raftdjango.integration import checks
 from raftdjango.integration.checks import local_state, servers
+from raftdjango.integration.checks.local_state import check_local_state
+from raftdjango.integration.checks.servers import check_servers
+from raftdjango.integration.checks.task_queues import check_task_queues
 from raftdjango.settings import configure
 from tests import ROOT
 from tests.support.harness.forked_python import run_python_text
@@ -66,7 +68,7 @@ def check(settings, monkeypatch):
     def run(values):
         for name in values.keys() - {"INSTALLED_APPS"}:
             setattr(settings, name, values[name])
-        return [*checks.check_local_state(), *checks.check_servers(), *checks.check_task_queues()]
+        return [*check_local_state(), *check_servers(), *check_task_queues()]
 
     return run
 

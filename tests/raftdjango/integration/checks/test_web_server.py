@@ -5,7 +5,8 @@ from unittest import mock
 import pytest
 from whitenoise.middleware import WhiteNoiseMiddleware
 
-from raftdjango.integration.checks import check_health_url, check_static_files, web_server
+from raftdjango.integration.checks import web_server
+from raftdjango.integration.checks.web_server import check_health_url, check_static_files
 
 HEALTH = "raftdjango.middleware.HealthCheckMiddleware"
 SECURITY = "django.middleware.security.SecurityMiddleware"

@@ -14,7 +14,7 @@ from django.db import connection, connections, transaction
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models.signals import pre_migrate
 
-from raftdjango.integration.checks import check_commands
+from raftdjango.integration.checks.commands import check_commands
 from tests.support.small_apps import write_app
 
 pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True, databases="__all__")]

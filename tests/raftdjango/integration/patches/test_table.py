@@ -24,7 +24,7 @@ import pytest
 from django.core.cache.backends.db import DatabaseCache
 from django.test import override_settings
 
-from raftdjango.integration.checks import check_django
+from raftdjango.integration.checks.django_internals import check_django
 from raftdjango.integration.patches import table
 from raftdjango.integration.patches.table import FEATURES, IMPORTED_INTERNALS, NEWEST_TESTED
 from tests import ROOT

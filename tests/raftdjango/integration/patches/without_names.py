@@ -48,7 +48,7 @@ def main(names: list[str]) -> None:
     cache = {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "cache"}
     settings.configure(**project, CACHES={"default": cache})
     django.setup()
-    from raftdjango.integration.checks import check_django
+    from raftdjango.integration.checks.django_internals import check_django
     from raftdjango.testing import runs
 
     runs.scratch = object()  # One feature is needed only during a test run.

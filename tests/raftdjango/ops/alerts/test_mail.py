@@ -11,8 +11,8 @@ from django.contrib.auth.models import Group
 from django.core.mail.backends.base import BaseEmailBackend
 from django.core.management import CommandError, call_command
 
-from raftdjango.integration.checks import check_production
 from raftdjango.integration.checks.email_settings import SMTP_BACKEND
+from raftdjango.integration.checks.production import check_production
 
 pytestmark = pytest.mark.extended
 

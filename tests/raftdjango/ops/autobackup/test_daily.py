@@ -12,8 +12,8 @@ from django.conf import settings
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
-from raftdjango.integration.checks import check_backups
-from raftdjango.integration.checks.storages import BACKEND
+from raftdjango.conf import STORAGE_BACKEND
+from raftdjango.integration.checks.backups import check_backups
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.autobackup import daily
 from raftdjango.ops.backups.manifest import MANIFEST
@@ -167,7 +167,7 @@ def test_bucket_that_denies_deletions_still_gets_backups(site):
 def test_uploads_are_backed_up_after_the_rows(site, aliases, order):
     storages = {name: storage for name, storage in settings.STORAGES.items() if name != "uploads"}
     for alias in aliases:
-        storages[f"in-{alias}"] = {"BACKEND": BACKEND, "OPTIONS": {"database": alias}}
+        storages[f"in-{alias}"] = {"BACKEND": STORAGE_BACKEND, "OPTIONS": {"database": alias}}
     with override_settings(STORAGES=storages):
         site.daily("")
     assert site.written == order

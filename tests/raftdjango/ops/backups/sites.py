@@ -23,7 +23,7 @@ from django.core.management import call_command
 from django.test import override_settings
 
 from raftdjango.cli.commands import backups
-from raftdjango.integration.checks.storages import BACKEND
+from raftdjango.conf import STORAGE_BACKEND
 from raftdjango.ops import site_databases
 from raftdjango.ops.autobackup import daily, scheduler
 from raftdjango.ops.backups import manifest, older_layouts
@@ -103,7 +103,7 @@ class Site:
                 "BACKEND": f"{__name__}.CountingBucket",
                 "OPTIONS": {"directory": self.directory},
             },
-            "uploads": {"BACKEND": BACKEND, "OPTIONS": {"database": "files"}},
+            "uploads": {"BACKEND": STORAGE_BACKEND, "OPTIONS": {"database": "files"}},
         }
         replacements = [
             mock.patch.dict(settings.DATABASES, files=settings.DATABASES["other"]),

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.integration.checks.storages import BACKEND
+from raftdjango.conf import STORAGE_BACKEND
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.backups import database_mark
 from raftdjango.ops.backups.backup import back_up
@@ -58,7 +58,7 @@ def test_a_file_of_an_earlier_release_is_judged_by_its_tables(
     monkeypatch.setattr(database_mark, "database_path", lambda alias: tmp_path / alias)
     settings.DATABASE_ROUTERS = [SessionsApart()] * (setup == "router")
     if setup == "uploads":
-        storage = {"BACKEND": BACKEND, "OPTIONS": {"database": "other"}}
+        storage = {"BACKEND": STORAGE_BACKEND, "OPTIONS": {"database": "other"}}
         settings.STORAGES = settings.STORAGES | {"default": storage}
     with closing(sqlite3.connect(tmp_path / "old")) as old:
         old.executescript("".join(f"CREATE TABLE {name} (id);" for name in tables.split()))

@@ -14,11 +14,11 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from raftdjango.cli.commands import backup as backups
+from raftdjango.conf import STORAGE_BACKEND
 from raftdjango.formats.archive import ArchiveError, markers
 from raftdjango.formats.archive.missing_writes import Finding, Records, mark_as_watched
 from raftdjango.formats.entries import Barrier
 from raftdjango.hosting.container.decision import Facts, decide
-from raftdjango.integration.checks.storages import BACKEND
 from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
@@ -461,7 +461,7 @@ def test_one_database_is_not_restored_from_a_cluster_that_was_only_migrated(
 def test_restore_warns_that_uploaded_files_are_in_another_database(
     settings, tmp_path, restore_one, alias, has_files
 ):
-    storage = {"BACKEND": BACKEND, "OPTIONS": {"database": "other"}}
+    storage = {"BACKEND": STORAGE_BACKEND, "OPTIONS": {"database": "other"}}
     settings.STORAGES = settings.STORAGES | {"default": storage}
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "tests.raftdjango.ops.store"]
     table = "store_scan" if has_files else "note"

@@ -24,7 +24,7 @@ from django.core.management import CommandError
 from raftdjango.cli.commands import backup as backups
 from raftdjango.formats.archive import open_archive, retention
 from raftdjango.formats.archive.writing import write_segment
-from raftdjango.integration.checks import check_archive
+from raftdjango.integration.checks.backups import check_archive
 from raftdjango.ops.backups.storage import downloaded, find_storage
 from raftdjango.utils.files.locations import open_storage
 from raftdjango.utils.files.privacy import open_private_location

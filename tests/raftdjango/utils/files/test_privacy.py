@@ -10,7 +10,7 @@ from django.apps import apps
 from django.core.management import CommandError
 from storages.backends.s3 import S3Storage
 
-from raftdjango.integration.checks import check_archive, check_backup_backends
+from raftdjango.integration.checks.backups import check_archive, check_backup_backends
 from raftdjango.ops.backups.storage import find_private_storage, find_storage
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.ops.commands import raftctl

@@ -114,4 +114,5 @@ class Terminal(Dialog):
         return self._progress.paused()
 
     def end_progress(self) -> None:
+        """End the current step, and clear its progress line."""
         self._progress.end_step()

@@ -192,8 +192,8 @@ class SettingsEditor:
             f"'from {self._before.module} import *', and select it in manage.py."
         )
 
-    def add_production(self, production: Production, selected: str | None) -> SettingsInfo:
-        """Add `configure_production()` to a module, and return that module's new values."""
+    def add_production(self, production: Production, selected: str | None) -> None:
+        """Add `configure_production()` to a module, and keep its new values in `production`."""
         name, base = self._choose_production_module(selected)
         path = self._survey.modules.path_of(name).resolve()
         if name != base.module:
@@ -217,7 +217,6 @@ class SettingsEditor:
                 f"from the settings. {advice}"
             )
         self.production = after
-        return after
 
     def _production_features(self, base: SettingsInfo) -> frozenset[str]:
         names = self.development.features

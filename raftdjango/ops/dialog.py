@@ -88,6 +88,3 @@ class Dialog:
     def progress_paused(self) -> AbstractContextManager[None]:
         """Show no progress during a block in which another program uses the terminal."""
         return nullcontext()
-
-    def end_progress(self) -> None:
-        """End the current step, and clear its progress line."""

@@ -119,10 +119,6 @@ class Console:
         """Show no progress during a block in which another program uses the terminal."""
         return self._dialog.progress_paused()
 
-    def end_progress(self) -> None:
-        """End the current step, and clear its progress line."""
-        self._dialog.end_progress()
-
 
 @contextmanager
 def errors_of(node: str) -> Iterator[None]:

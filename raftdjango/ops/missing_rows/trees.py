@@ -40,10 +40,6 @@ class Tree(NamedTuple):
         """Whether the nodes are numbered, so that a node's position depends on all other nodes."""
         return not self.step_length
 
-    def root_of(self, value: Any) -> Any:
-        """Given a node's `root_column`, return a value that is equal for all nodes of its tree."""
-        return value if self.has_nested_sets else value[: self.step_length]
-
 
 def find_trees() -> dict[str, Tree]:
     """Return the tables that store trees, keyed by case-folded name."""

@@ -54,11 +54,6 @@ def write(path: Path, content: bytes) -> None:
         remove(temporary_path)
 
 
-def make_directory(directory: Path) -> None:
-    """Create a private directory unless it exists."""
-    directory.mkdir(mode=0o700, exist_ok=True)
-
-
 def make_empty_directory(directory: Path) -> None:
     """Create a private directory, first deleting any that an interrupted process left there."""
     remove_tree(directory)

@@ -154,12 +154,19 @@ class Azure(Service):
         name = request.route.removeprefix("/tests/b/")
         if query.get("comp") == "list":
             return self._list(query.get("prefix", ""), query.get("marker", ""))
+        if query.get("comp") == "block":
+            self.parts[f"{name}/{query['blockid']}"] = request.body
+            return 201, {}, b""
         blob = self.blobs.get(name)
         if request.command == "PUT":
             if blob and request.headers["If-None-Match"] == "*":
                 return 409, {"x-ms-error-code": "BlobAlreadyExists"}, b""
             encoding = request.headers["x-ms-blob-content-encoding"]
-            self.blobs[name] = Blob(request.body, next(self.versions), encoding)
+            data = request.body
+            if query.get("comp") == "blocklist":
+                blocks = re.findall(r"<Latest>(.*?)</Latest>", request.body.decode())
+                data = b"".join(self.parts.pop(f"{name}/{block}") for block in blocks)
+            self.blobs[name] = Blob(data, next(self.versions), encoding)
             return 201, {}, b""
         if not blob:
             return 404, {"x-ms-error-code": "BlobNotFound"}, b""

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -35,6 +34,7 @@ from raftdjango.node.problems import Blocks
 from raftdjango.node.raft.proposals.pending import RequestFailure
 from raftdjango.node.tasks import offload
 from raftdjango.utils.files import unsynced
+from raftdjango.utils.files.unix import lock_file
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -155,14 +155,9 @@ def remove_restore_files(context: Context, schedule: Schedule) -> None:
 
 
 def _remove_abandoned_restore(directory: Path) -> None:
-    import fcntl  # Imported locally because fcntl is not available on Windows.
-
     path = directory / layout.PREPARED_RESTORE
     if not path.exists():
         return
-    with (
-        unsynced.open_file(directory / layout.RESTORE_LOCK, "ab") as lock,
-        suppress(BlockingIOError),
-    ):
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        remove_database(path)
+    with unsynced.open_file(directory / layout.RESTORE_LOCK, "ab") as lock:
+        if lock_file(lock.fileno()):
+            remove_database(path)

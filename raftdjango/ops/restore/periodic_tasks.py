@@ -20,6 +20,7 @@ from django_celery_beat.models import PeriodicTask
 
 from raftdjango.celery.due_times import DueEntry
 from raftdjango.formats.sql.schema import names
+from raftdjango.formats.system_tables.former_tasks import FORMER_BACKUP_TASK
 from raftdjango.ops.inert import HOUSEKEEPING_TASKS, PERIODIC_TASK_TABLE
 
 if TYPE_CHECKING:
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
     from django.db.models import Model
 
 SCHEDULE_FIELDS = ("interval", "crontab", "solar", "clocked")
-BACKUP_TASK = "raftdjango.celery.tasks.back_up"
-"""The backup task of releases up to 0.9, which their backups may contain."""
 
 
 class RepeatedRun(NamedTuple):
@@ -102,7 +101,8 @@ def _restored_tasks(connection: sqlite3.Connection) -> Iterator[PeriodicTask]:
             setattr(task, field, rows.get(task.serializable_value(field)))
         # An entry with invalid arguments would save its task, which would reach the live database.
         task.args = task.kwargs = task.headers = ""
-        if task.task not in {*HOUSEKEEPING_TASKS, BACKUP_TASK}:
+        # The backups of releases up to 0.9 may contain their backup task.
+        if task.task not in {*HOUSEKEEPING_TASKS, FORMER_BACKUP_TASK}:
             yield task
 
 

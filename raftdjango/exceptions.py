@@ -28,6 +28,7 @@ __all__ = [
     "LockLost",
     "LockNotAcquired",
     "MigrationLockLost",
+    "NotEnoughSpace",
     "NotReplicable",
     "ReplicationError",
     "TransactionConflict",

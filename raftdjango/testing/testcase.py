@@ -16,6 +16,7 @@ Outside a `TestCase`, for example in a `TransactionTestCase`, transactions run a
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from sqlite3 import IntegrityError
 from time import monotonic
@@ -35,6 +36,7 @@ from raftdjango.formats.entries import Statement, WriteSet, decode_command, enco
 from raftdjango.formats.sql.classify import WRITE_KINDS, StatementKind
 from raftdjango.formats.system_tables.events import read_subscriptions
 from raftdjango.node.applier import LogEntry
+from raftdjango.node.applier.foreign_key_checks import defer_sqlite_checks
 from raftdjango.testing import injection
 from raftdjango.testing.applier import TERM, NestedApplier, expected_digest
 
@@ -352,17 +354,18 @@ class RouterUnderTest(StatementRouter):
         if result.message == FOREIGN_KEY_FAILED:
             # A `TestCase` only checks deferred foreign keys at the end of the test. To preserve
             # that behavior, discard the result and apply the entry again without the check.
-            entry = replace(entry, command=_without_foreign_key_checks(command))
+            decoded = decode_command(command)
+            assert isinstance(decoded.body, WriteSet)
+            write_set = replace(decoded.body, foreign_keys_off=True)
+            entry = replace(entry, command=encode_command(replace(decoded, body=write_set)))
             connection.execute("DELETE FROM main.raftdjango_outcome WHERE log_index = ?", (index,))
             connection.execute("UPDATE main.raftdjango_state SET applied_index = ?", (index - 1,))
-            result = self._applier.apply(entry)
+            # SQLite's own checks cannot be disabled inside the test's transaction. Captured rows
+            # have passed them once, statement by statement, but may fail them row by row.
+            is_blind = write_set.reads is None
+            with nullcontext() if is_blind else defer_sqlite_checks(connection):
+                result = self._applier.apply(entry)
         return Outcome(result, index, winner_index=index)
-
-
-def _without_foreign_key_checks(encoded: bytes) -> bytes:
-    command = decode_command(encoded)
-    assert isinstance(command.body, WriteSet)
-    return encode_command(replace(command, body=replace(command.body, foreign_keys_off=True)))
 
 
 class CommitterUnderTest(committer.Committer):

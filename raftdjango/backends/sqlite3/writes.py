@@ -42,6 +42,7 @@ def execute_write(local: LocalTransaction, statement: UserStatement, planner: Pl
             return
     # Outside a migration, a row write gets here only as an ordinary write to a virtual table.
     is_ordinary = statement.is_row_write and not local.is_migrating
+    local.capture.may_miss_cascades |= not is_ordinary
     try:
         with nullcontext() if is_ordinary else measuring(local, statement):
             _execute_as_sql(local, statement)

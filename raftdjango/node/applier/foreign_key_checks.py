@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from raftdjango.formats.entries import Row
-    from raftdjango.node.applier.schema_cache import ResolvedForeignKey, SchemaCache
+    from raftdjango.node.applier.schema_cache import ResolvedForeignKey
     from raftdjango.node.applier.table_sql import Reference, TableSql
 
 # This text is stored in apply results. Rewording it would make nodes diverge.
@@ -113,15 +113,8 @@ def _key_changed(reference: Reference, old_row: Row, new_row: Row) -> bool:
 
 
 @contextmanager
-def defer_sqlite_checks(connection: sqlite3.Connection, schema: SchemaCache) -> Iterator[None]:
-    """Defer SQLite's own foreign key checks so that rows can be applied in their captured order.
-
-    With ON UPDATE CASCADE, the change to the child is captured before the change to the parent, so
-    an immediate foreign key check would fail.
-    """
-    if not schema.has_update_actions():
-        yield
-        return
+def defer_sqlite_checks(connection: sqlite3.Connection) -> Iterator[None]:
+    """Defer SQLite's own foreign key checks so that rows can be applied in their captured order."""
     ((was_deferred,),) = fetch_all(connection, "PRAGMA defer_foreign_keys")
     connection.execute("PRAGMA defer_foreign_keys = ON")
     try:

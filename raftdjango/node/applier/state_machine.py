@@ -296,8 +296,10 @@ class StateMachine:
 
     def _execute_operations(self, write_set: WriteSet, *, has_statements: bool) -> ApplyResult:
         """Execute a write-set, or raise `Rejected` and leave its partial changes in place."""
-        if self._foreign_keys_on:
-            with defer_sqlite_checks(self._connection, self.schema):
+        # With ON UPDATE CASCADE, the change to the child is captured before the change to the
+        # parent, so an immediate foreign key check would fail.
+        if self._foreign_keys_on and self.schema.has_update_actions():
+            with defer_sqlite_checks(self._connection):
                 result = self._executor.execute(write_set)
         else:
             result = self._executor.execute(write_set)

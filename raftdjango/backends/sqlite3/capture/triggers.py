@@ -142,6 +142,8 @@ class Journal(NamedTuple):
     """Maps each table to the number that identifies it in the packed operations."""
     foreign_keys_valid: bool | None = None
     """The result of the local foreign key check, or None if the check is left to the applier."""
+    may_miss_cascades: bool = False
+    """Whether a statement that is replicated as SQL may have caused foreign key actions."""
 
     @property
     def length(self) -> int:
@@ -169,7 +171,7 @@ class Journal(NamedTuple):
     @property
     def can_disable_foreign_keys(self) -> bool:
         """Whether foreign keys were checked locally and all cascading changes were captured."""
-        return bool(self.foreign_keys_valid) and all(op != STATEMENT for _, op in self.origins())
+        return bool(self.foreign_keys_valid) and not self.may_miss_cascades
 
 
 class Capture:
@@ -194,6 +196,8 @@ class Capture:
         """Called periodically as the journal grows. Returning True aborts the current statement."""
         self.positions: dict[Table, int] = {}
         """Maps each table to its identifying number in this transaction's packed operations."""
+        self.may_miss_cascades = False
+        """The value of `Journal.may_miss_cascades` for this transaction."""
         self._packed: Sequence[PackedRows] = ()
         """The packed rows. After a rollback to a savepoint, only a prefix may still be valid."""
         self._used_bytes = 0
@@ -489,6 +493,7 @@ class Capture:
         if not self.connection.in_transaction:
             self._packed = ()
             self.positions = {}
+            self.may_miss_cascades = False
         if not self._changed_in_transaction:
             return
         self._clear_spec_cache()
@@ -618,22 +623,49 @@ class Capture:
         written_tables = {
             self.specs[spec_number].name.lower() for spec_number, _ in origins if spec_number
         }
-        return journal._replace(foreign_keys_valid=self._check_foreign_keys(written_tables))
+        return journal._replace(
+            foreign_keys_valid=self._check_foreign_keys(written_tables),
+            may_miss_cascades=self.may_miss_cascades,
+        )
 
     def _check_foreign_keys(self, written_tables: set[str]) -> bool | None:
         """Return whether the foreign keys that involve the given tables are satisfied.
 
         Return None if the check can be left to the applier. For SQL statements, the applier relies
-        on SQLite's own foreign key checks. However, if any foreign key has an ON UPDATE action, the
-        applier defers those checks and then discards them.
+        on SQLite's own foreign key checks, which are unsuitable in two cases. If any foreign key
+        has an ON UPDATE action, the applier defers those checks and then discards them. Otherwise,
+        they run after each captured row, so they can reject a valid transaction.
         """
         keys = schema.foreign_keys(self.connection)
-        if not any(key.on_update in schema.ROW_CHANGING_ACTIONS for key in keys):
+        is_required = any(key.on_update in schema.ROW_CHANGING_ACTIONS for key in keys)
+        written_keys = [
+            key for key in keys if written_tables >= {key.child.lower(), key.parent.lower()}
+        ]
+        if not is_required and not any(map(self._may_fail_between_rows, written_keys)):
             return None
         children = {
             key.child for key in keys if written_tables & {key.child.lower(), key.parent.lower()}
         }
-        return not any(schema.orphan_rowids(self.connection, name) for name in children)
+        if any(schema.orphan_rowids(self.connection, name) for name in children):
+            # The applier's checks are more precise, because they ignore older violations.
+            return False if is_required else None
+        return True
+
+    def _may_fail_between_rows(self, key: schema.ForeignKey) -> bool:
+        """Return whether captured rows may violate an immediate foreign key temporarily.
+
+        SQLite checks such a key at the end of a statement, so one statement can delete a parent
+        before its children. That takes a table that refers to itself, or a trigger.
+        """
+        child = schema.find_table_or_view(self.connection, key.child)
+        assert child is not None
+        # No pragma reports whether a key is deferred. All keys that Django creates are.
+        key_count = len(schema.foreign_keys(self.connection, child=key.child))
+        if child.sql.upper().count("INITIALLY DEFERRED") == key_count:
+            return False
+        ((is_deferred_by_pragma,),) = self.connection.rows("PRAGMA defer_foreign_keys")
+        refers_to_itself = key.child.lower() == key.parent.lower()
+        return refers_to_itself or bool(self.project.tables or is_deferred_by_pragma)
 
     def has_reassigned_orphan(self, journal: Journal) -> bool:
         """Return whether any row recorded as `ORPHAN` really violates a foreign key.

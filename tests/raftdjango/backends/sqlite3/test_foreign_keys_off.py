@@ -14,7 +14,7 @@ from raftdjango.backends.sqlite3.capture import packing
 from tests.support.backend.blind_support import committed
 from tests.support.backend.helpers import elsewhere, entries, only, raw
 from tests.support.backend.models import Account, Booking
-from tests.support.flushing import drop_tables
+from tests.support.flushing import drop_tables, dropping_new_objects
 
 
 @pytest.fixture
@@ -123,6 +123,95 @@ def test_a_foreign_key_to_no_table_does_not_stop_writes_without_checks():
             raw("UPDATE c SET a = a, b = b")
         finally:
             raw("DROP TABLE c")
+
+
+TREE = [
+    "CREATE TABLE tree (id INTEGER PRIMARY KEY, p REFERENCES tree)",
+    "CREATE TABLE leaf (id INTEGER PRIMARY KEY, p REFERENCES tree ON DELETE CASCADE)",
+    "CREATE TABLE box (id INTEGER PRIMARY KEY)",
+    "CREATE TABLE item (id INTEGER PRIMARY KEY, p REFERENCES box)",
+    "CREATE TABLE note (id INTEGER PRIMARY KEY, p REFERENCES box DEFERRABLE INITIALLY DEFERRED)",
+    "CREATE VIRTUAL TABLE found USING fts5 (name)",
+    "INSERT INTO tree VALUES (1, NULL), (2, 1), (3, 2)",
+    "INSERT INTO box VALUES (1)",
+    "INSERT INTO item VALUES (1, 1)",
+]
+FULL_TEXT_WRITE = "INSERT INTO found (rowid, name) VALUES (1, 'ada')"
+OUT_OF_ORDER = {
+    "delete": ["INSERT INTO leaf VALUES (1, 2)", "DELETE FROM tree WHERE id < 9"],
+    "insert": ["INSERT INTO tree VALUES (5, 6), (6, NULL)"],
+    "update": ["UPDATE tree SET id = id + 10, p = p + 10"],
+    "pragma": [
+        "PRAGMA defer_foreign_keys = ON",
+        "INSERT INTO item VALUES (2, 2)",
+        "INSERT INTO box VALUES (2)",
+    ],
+}
+"""Valid transactions whose rows violate an immediate foreign key if they are written one by one."""
+
+
+def assert_block_is_like_stock(setup, statements):
+    list(map(raw, setup))
+    with transaction.atomic():
+        list(map(raw, statements))
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as stock:
+        script = ["PRAGMA foreign_keys = ON", *setup, "BEGIN", *statements, "COMMIT"]
+        stock.executescript(";".join(script))
+        for table in ("tree", "leaf", "box", "item", "found"):
+            query = f"SELECT * FROM {table}"
+            assert raw(query) == stock.execute(query).fetchall()
+
+
+@committed
+@pytest.mark.parametrize("case", OUT_OF_ORDER)
+def test_immediate_keys_are_not_checked_row_by_row_beside_a_full_text_write(case):
+    with dropping_new_objects():
+        assert_block_is_like_stock(TREE, [*OUT_OF_ORDER[case], FULL_TEXT_WRITE])
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("case", OUT_OF_ORDER)
+def test_immediate_keys_are_not_checked_row_by_row_in_a_test_case(case):
+    assert_block_is_like_stock(TREE, OUT_OF_ORDER[case])
+    assert raw("PRAGMA defer_foreign_keys") == [(int(case == "pragma"),)]
+
+
+@pytest.mark.django_db
+def test_a_blind_write_cannot_violate_an_immediate_key_in_a_test_case():
+    list(map(raw, TREE))
+    with pytest.raises(IntegrityError, match="FOREIGN KEY"):
+        raw('INSERT INTO "tree" ("id", "p") VALUES (%s, %s)', (5, 404))
+
+
+@committed
+def test_a_trigger_can_delete_the_children_beside_a_full_text_write():
+    trigger = (
+        "CREATE TRIGGER empty AFTER DELETE ON box BEGIN DELETE FROM item WHERE p = OLD.id; END"
+    )
+    with dropping_new_objects():
+        assert_block_is_like_stock([*TREE, trigger], [FULL_TEXT_WRITE, "DELETE FROM box"])
+
+
+@committed
+def test_deferred_keys_are_checked_when_the_applier_skips_immediate_keys():
+    with dropping_new_objects():
+        list(map(raw, TREE))
+        with pytest.raises(IntegrityError, match="FOREIGN KEY"), transaction.atomic():
+            list(map(raw, ["DELETE FROM tree", FULL_TEXT_WRITE, "INSERT INTO note VALUES (1, 9)"]))
+
+
+@committed
+def test_the_applier_still_performs_the_cascade_of_a_dropped_table():
+    setup = [
+        "CREATE TABLE old (id INTEGER PRIMARY KEY)",
+        "CREATE TABLE rest (id INTEGER PRIMARY KEY, p REFERENCES old ON DELETE CASCADE)",
+        "INSERT INTO old VALUES (1)",
+        "INSERT INTO rest VALUES (1, 1)",
+    ]
+    with dropping_new_objects():
+        statements = ["INSERT INTO tree VALUES (4, 3)", "DROP TABLE old", FULL_TEXT_WRITE]
+        assert_block_is_like_stock([*TREE, *setup], statements)
+        assert raw("SELECT * FROM rest") == []
 
 
 class TestDeferred(TransactionTestCase):

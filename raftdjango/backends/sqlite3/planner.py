@@ -25,9 +25,10 @@ from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.backends.sqlite3.backfills import is_backfill
 from raftdjango.backends.sqlite3.blind import by_key
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
+from raftdjango.backends.sqlite3.capture.table_specs import has_ambiguous_key
 from raftdjango.formats.entries import WHERE_FORMAT_VERSION, BlindUpdate
 from raftdjango.formats.sql.quoting import quote
-from raftdjango.formats.sql.schema import foreign_keys
+from raftdjango.formats.sql.schema import foreign_keys, objects
 from raftdjango.formats.sql.values import NotBindable, bound_row, size_of
 from raftdjango.formats.system_tables.schema import PREFIX
 
@@ -187,7 +188,20 @@ class Planner:
             return spec
         project = self._capture.project
         may_cascade_to_trigger = project.tables and project.has_actions
-        return None if may_cascade_to_trigger else spec
+        return None if may_cascade_to_trigger or self._has_ambiguous_keys() else spec
+
+    def _has_ambiguous_keys(self) -> bool:
+        """Return whether a cascade in the applier could change the wrong row of some table."""
+        cache = self._capture.derived_cache
+        if "ambiguous keys" not in cache:
+            connection = self._local.connection
+            try:
+                tables = objects(connection, "table")
+                is_found = any(has_ambiguous_key(connection, table) for table in tables)
+            except sqlite3.Error:
+                return True  # The schema was changed concurrently.
+            cache["ambiguous keys"] = is_found
+        return bool(cache["ambiguous keys"])
 
     def blind_write_spec(self, keyword: str, name: str) -> TableSpec | None:
         """Return a table's spec if the appliers can execute this kind of statement on it.

@@ -16,6 +16,9 @@ if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterator, Mapping, Sequence
 
+_COLLATIONS_BY_COUNT = {4: "BINARY", 3: "NOCASE", 2: "RTRIM"}
+"""SQLite's collations, by the number of distinct values that they see in `_keeps_unique()`."""
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TableSpec:
@@ -66,6 +69,12 @@ def read_spec(connection: sqlite3.Connection, name: str) -> TableSpec:
             f'The table "{name}" has no primary key, so its rows cannot be replicated. Add a '
             "primary key so that every node can identify each row."
         )
+    if has_ambiguous_key(connection, declaration):
+        raise NotReplicable(
+            f'The rows of the table "{name}" cannot be replicated, because its primary key has a '
+            "different collation from the key's column. Remove COLLATE from the PRIMARY KEY "
+            "clause. If the table already exists, create a unique index on the key's columns."
+        )
     columns = table.column_names
     triggers = schema.objects(connection, "trigger")
     return TableSpec(
@@ -88,6 +97,40 @@ def read_spec(connection: sqlite3.Connection, name: str) -> TableSpec:
             [] if declaration.declares("WITHOUT ROWID") else _orphan_conditions(connection, table)
         ),
     )
+
+
+def has_ambiguous_key(connection: sqlite3.Connection, declaration: schema.SchemaObject) -> bool:
+    """Return whether the applier's search for a primary key could match several rows.
+
+    The applier compares keys with the collations of their columns. With `name COLLATE NOCASE` and
+    `PRIMARY KEY (name COLLATE BINARY)`, it would therefore confuse the rows "a" and "A".
+    """
+    if not declaration.declares("COLLATE"):
+        return False
+    table = schema.describe_table(connection, declaration)
+    if not table.key or table.has_rowid_key:
+        return False
+    return not any(
+        all(
+            column in table.key_names and _keeps_unique(connection, table.name, column, collation)
+            for column, collation in zip(index.columns, index.collations, strict=True)
+        )
+        for index in schema.unique_indexes(connection, table.name)
+        if not index.is_partial
+    )
+
+
+def _keeps_unique(connection: sqlite3.Connection, table: str, column: str, collation: str) -> bool:
+    """Return whether values that differ under `collation` also differ under a column's own."""
+    if collation.upper() not in _COLLATIONS_BY_COUNT.values():
+        return True  # Custom collations are rejected with their own message.
+    # No pragma reports a column's collation, but UNION uses it to remove duplicates.
+    ((count,),) = schema.fetch_all(
+        connection,
+        f"SELECT count(*) FROM (SELECT {quote(column)} FROM main.{quote(table)} WHERE 0"
+        " UNION SELECT 'a' UNION SELECT 'A' UNION SELECT 'a ' UNION SELECT 'a  ')",
+    )
+    return _COLLATIONS_BY_COUNT.get(count) in {"BINARY", collation.upper()}
 
 
 def _find_ordinary_table(connection: sqlite3.Connection, name: str) -> schema.SchemaObject:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import sqlite3
 
 import pytest
@@ -13,6 +14,7 @@ from raftdjango.formats.sql.classify import ParsedStatement, StatementKind
 from tests.support.backend.block_support import lock_to_write
 from tests.support.backend.helpers import elsewhere, entries, raw
 from tests.support.backend.models import Account
+from tests.support.flushing import dropping_new_objects
 
 INSERT = "INSERT INTO backend_account (name, balance) VALUES ('ada', 0)"
 
@@ -245,6 +247,38 @@ class TestNotReplicableTables(TransactionTestCase):
             self.assert_rejected("INSERT INTO keyless VALUES (1)", '"keyless" has no primary key')
         finally:
             self.make("DROP TABLE keyless")
+
+    def test_key_collation_must_not_separate_values_that_the_column_treats_as_equal(self) -> None:
+        self.enterContext(dropping_new_objects())
+        for column, key in itertools.product(["BINARY", "NOCASE", "RTRIM"], repeat=2):
+            sql = (
+                f"CREATE TABLE {column}_{key} (n integer, k text COLLATE {column},"
+                f" PRIMARY KEY (n, k COLLATE {key}))"
+            )
+            if column in {"BINARY", key}:
+                raw(sql)
+            else:
+                self.assert_rejected(sql, "primary key.*collation")
+
+    def test_no_write_confuses_keys_that_differ_only_in_case(self) -> None:
+        self.enterContext(dropping_new_objects())
+        self.make(
+            "CREATE TABLE box (id INTEGER PRIMARY KEY)",
+            "CREATE TABLE item (k text COLLATE NOCASE, box REFERENCES box ON DELETE CASCADE,"
+            " PRIMARY KEY (k COLLATE BINARY))",
+            "INSERT INTO box VALUES (1), (2)",
+            "INSERT INTO item VALUES ('a', 1), ('A', 2)",
+        )
+        raw("CREATE INDEX item_box ON item (box)")  # Tell the backend about the new schema.
+        self.assert_rejected("UPDATE item SET box = NULL WHERE box = 1", "primary key.*collation")
+        with pytest.raises(NotReplicable, match=r"primary key.*collation"):
+            raw('DELETE FROM "box" WHERE "box"."id" IN (%s)', (1,))
+        assert raw("SELECT count(*) FROM item") == [(2,)]
+
+        self.make("UPDATE item SET k = 'b' WHERE box = 2")
+        raw("CREATE UNIQUE INDEX item_k ON item (k)")
+        raw('DELETE FROM "box" WHERE "box"."id" IN (%s)', (1,))
+        assert raw("SELECT * FROM item") == [("b", 2)]
 
     def test_creating_a_table_without_a_primary_key_is_rejected(self) -> None:
         for sql in ("CREATE TABLE keyless (a, b)", "CREATE TABLE keyless AS SELECT 1 AS a"):

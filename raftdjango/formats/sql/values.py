@@ -166,13 +166,15 @@ def to_number(value: Value) -> Value:
 
 
 def with_numbers(row: Row, positions: Sequence[int]) -> Row:
-    """Return `row` with `to_number()` applied to the values at `positions`."""
+    """Return `row` with `to_number()` applied to the values at `positions`, and without -0.0."""
     values = list(row)
     for position in positions:
         # `to_number()` is inlined here to avoid a function call for every inserted value.
         value = row[position]
         if type(value) is str and is_number(value):
             values[position] = _text_to_number(value)
+        elif value == 0:
+            values[position] = 0  # Only SQLite 3.55 and later would store the sign of -0.0.
     return tuple(values)
 
 

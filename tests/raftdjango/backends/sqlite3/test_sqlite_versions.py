@@ -145,6 +145,25 @@ def test_inserted_numbers_are_the_same_on_both_versions() -> None:
     old.close()
 
 
+@pytest.mark.parametrize("column", NUMBERS)
+@pytest.mark.parametrize("zero", [-0.0, Decimal("-0.00")])
+def test_a_negative_zero_is_stored_in_the_same_way_by_both_versions(column: str, zero: Any) -> None:
+    """SQLite 3.55 keeps the sign of -0.0 in a numeric column, and earlier versions drop it."""
+    values = bound_row([zero])
+    with closing(sqlite3.connect(":memory:")) as old, closing(apsw.Connection(":memory:")) as new:
+        old.execute(DDL)
+        new.execute(DDL)
+        spec = read_spec(old, "t")
+        assignment = f'UPDATE "t" SET "{column}" = %s'
+        (insert,) = build_inserts(spec, PlainInsert("t", ("id", column), 1, ()), (1, *values))
+        update = change_by_key(spec, f'{assignment} WHERE "t"."id" = %s', (*values, 1))
+        (parameter,) = change_where(spec, assignment, values).parameters
+        for value in (insert.values[1], update.changes[0][1], parameter):
+            for connection in (old, new):
+                connection.execute(f"INSERT INTO t ({column}) VALUES (?)", (value,))
+        assert shown(old.execute(ALL)) == shown(new.execute(ALL))
+
+
 @pytest.mark.parametrize("column", COLUMNS)
 def test_no_blind_write_leaves_it_to_the_nodes_to_convert_a_float_to_text(column: str) -> None:
     """SQLite 3.53 converts 0.1 + 0.2 to "0.30000000000000004", and earlier versions to "0.3"."""

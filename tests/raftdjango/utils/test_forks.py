@@ -222,6 +222,13 @@ NEVER_FORKED = (
     "node/applier/gate.py",
 )
 """Code that only runs in raftnodes and operators' commands, which don't fork without `exec`."""
+MAY_BE_FORKED = (
+    "node/applier/",
+    "node/write_lock/",
+    "cli/progress_line.py",
+    "cli/relayed_terminal.py",
+)
+"""The parts of those packages that test runs or management commands use too."""
 EXPLAINED = {
     "Each web worker creates these after it is forked, and views cannot reach them.": {
         "web/threads.py": 2,
@@ -313,6 +320,12 @@ def called_expressions(tree: ast.AST) -> Iterator[ast.expr]:
             yield from (keyword.value for keyword in node.keywords)
 
 
+def may_be_forked(name: str) -> bool:
+    """Return whether a file can run in a process that forks. The longest prefix decides."""
+    prefixes = [prefix for prefix in (*NEVER_FORKED, *MAY_BE_FORKED) if name.startswith(prefix)]
+    return not prefixes or max(prefixes, key=len) in MAY_BE_FORKED
+
+
 def count_primitives(source: str) -> int:
     if not any(word in source for word in ("threading", "queue", "futures", "cached_property")):
         return 0
@@ -347,7 +360,7 @@ def test_every_lock_of_an_application_process_is_protected_or_explained():
     found = Counter()
     for path in package.rglob("*.py"):
         name = path.relative_to(package).as_posix()
-        if not name.startswith(NEVER_FORKED) and (count := count_primitives(path.read_text())):
+        if may_be_forked(name) and (count := count_primitives(path.read_text())):
             found[name] = count
     assert found == sum(map(Counter, EXPLAINED.values()), Counter()), (
         "A forked child can inherit a lock that is held. Protect each new lock, queue or thread as "

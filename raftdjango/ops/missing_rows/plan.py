@@ -38,7 +38,7 @@ from raftdjango.ops.missing_rows.scratch_tables import (
     MissingRows,
     column_list,
 )
-from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
+from raftdjango.storage.tables import AFTER_SLASH, CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 from raftdjango.utils.advice import command
 
 if TYPE_CHECKING:
@@ -404,6 +404,20 @@ class RowPlan:
         found = self._find_conflicts(self.missing)
         return {conflicts.table for conflicts in found if self._exclude_values(conflicts)}
 
+    def _exclude_clashing_files(self) -> bool:
+        """Exclude the files that would clash with a directory. Return whether there were any."""
+        clashes = (
+            f"FROM main.{FILE_TABLE} AS a JOIN main.{FILE_TABLE} AS b ON b.bucket = a.bucket"
+            f" AND b.name > a.name || '/' AND b.name < a.name || '{AFTER_SLASH}'"
+        )
+        where = (
+            "(g.bucket, g.name) IN"
+            f" (SELECT a.bucket, a.name {clashes} UNION ALL SELECT b.bucket, b.name {clashes})"
+        )
+        message = gettext("%(row)s: A file and a directory would have the same name.")
+        messages = [message % {"row": row} for _, row in self._example_rows(FILE_TABLE, where)]
+        return self._exclude(FILE_TABLE, where, messages)
+
     def _exclude_values(self, conflicts: ValueConflicts) -> bool:
         """Exclude the rows that have any of these values, and return whether there were any."""
         table, column, reasons = conflicts
@@ -434,7 +448,9 @@ class RowPlan:
                 self._execute(self._insert_sql(table, "ABORT", f"{ROW_NUMBER} = {row_number}"))
             except sqlite3.IntegrityError as error:
                 messages.append(f"{row}: {error}")
-        return self._exclude(table, where, messages)
+        if self._exclude(table, where, messages):
+            return True
+        return table == FILE_TABLE and self._exclude_clashing_files()
 
     def _exclude_orphans(self, link: Link) -> bool:
         """Exclude the rows whose parent no longer exists, and return whether there were any."""

@@ -101,6 +101,22 @@ def test_moving_the_newer_file_resolves_the_conflict(m, then) -> None:
     assert m.Scan.objects.get(pk=other.pk).file.read() == b"of Bob"
 
 
+def test_a_file_and_a_directory_never_share_a_name(then) -> None:
+    names = ["a", "b/c/d", "e"]
+    for name in names:
+        storage.save(name, ContentFile(b"old"))
+    earlier = then()
+    for name in names:
+        storage.delete(name)
+    for name in ("a/x/y", "b", "e.txt", "e0"):
+        storage.save(name, ContentFile(b"new"))
+
+    assert earlier.restore("raft_file").rows == 1
+
+    assert len(earlier.conflicts) == 2
+    assert storage.listdir("") == (["a"], ["b", "e", "e.txt", "e0"])
+
+
 def test_reused_file_name_is_detected_in_any_storage(m, then, settings) -> None:
     config = {"BACKEND": "django.core.files.storage.InMemoryStorage"}
     settings.STORAGES = {**settings.STORAGES, "default": config}

@@ -152,10 +152,13 @@ class Target:
             return self._check_unaffected_holder(holder, since, loss)
         if loss:
             return Problem(Reason.PARENT_GONE, self._id(loss.key), self._later([loss]))
-        if is_enforced or (holder and not predates_change and not self._changes(holder, since)):
+        if is_enforced or (not predates_change and self._has_kept_value(holder, since)):
             return Problem(Reason.PARENT_GONE, self._id(holder or value))
         self.has_dangling_references = True  # The reference had no parent before either.
         return item
+
+    def _has_kept_value(self, holder: Key | None, since: int) -> bool:
+        return holder is not None and not self._changes(holder, since)
 
     def _check_unaffected_holder(
         self, holder: Key, since: int, loss: Write | None

@@ -201,9 +201,32 @@ class Dependencies:
             since = self._translate(parent.first_commit, parent_alias, child.alias)
             if writes.is_unchanged(child.table, child.key, columns, since):
                 return
+        if earlier := self._earlier_parent(reference, child, columns):
+            self._store.relate(earlier.number, parent.number, Relation.ENABLES)
+            return
         later = writes.last_writer(child.table, child.key, columns)
         conflict = Conflict(parent.row.id, Reason.REFERENCED, link.parent_columns, child, later)
         self._store.leave(parent.number, conflict)
+
+    def _earlier_parent(
+        self, reference: Reference, child: RowId, columns: tuple[str, ...]
+    ) -> Item | None:
+        """Return the row of the plan that takes back a child which only the change has written.
+
+        A change can give a child another parent and still leave its columns as they were, if it
+        also passes the referenced value to that parent.
+        """
+        writes = self._writes_in(child.alias)
+        log = writes.journal.watching(child.table, columns)
+        if not (log and log.is_complete):
+            return None
+        history = writes.of_row(child.table, child.key)
+        row = writes.journal.row(log.table, child.key)
+        if not (row and history and all(write.is_own for write in history)):
+            return None
+        values = tuple(row[name] for name in columns)
+        parent = self._find_parent(reference, values, history[0].commit, predates_change=False)
+        return None if isinstance(parent, Problem) else parent
 
     def _relate_child(self, child: Item, parent: int, kind: LinkKind) -> None:
         """Relate a row that gives up a value to a row that stops referring to it."""

@@ -85,6 +85,35 @@ def test_a_value_that_has_moved_to_another_row_is_another_parent(site, m):
     assert reasons(site, mistake) == []
 
 
+@pytest.fixture
+def handover(site, m):
+    """A change that gives a team's code to another team, and moves a ticket to that team."""
+    teams = m.Team.objects
+    teams.create(slug="b", code="y")
+    m.Ticket.objects.create(id=1, sponsor=register(m))
+    with site.request(), transaction.atomic():
+        m.Ticket.objects.update(sponsor="y")
+        teams.filter(slug="a").update(code="z")
+        teams.filter(slug="b").update(code="x")
+        m.Ticket.objects.update(sponsor="x")
+    return site.last
+
+
+def test_a_child_that_got_another_parent_under_the_same_value_returns(site, m, handover):
+    assert site.undo(handover) == Counts(revert=2)
+    assert m.Ticket.objects.get().sponsor.slug == "a"
+
+
+def test_a_value_stays_if_the_earlier_parent_of_its_child_cannot_take_it(site, m, handover):
+    site.run(lambda: m.Team.objects.filter(slug="a").update(code="w"))
+    assert site.undo(handover, skip=True) == Counts(left=2)
+
+
+def test_a_value_stays_if_a_later_write_has_confirmed_the_reference(site, m, handover):
+    site.run(lambda: m.Ticket.objects.update(sponsor="x"))
+    assert sorted(reasons(site, handover)) == ["constraint", "referenced"]
+
+
 def test_a_dangling_reference_returns_unless_it_would_get_a_parent(site, m):
     mistake = site.run(m.Watch.objects.create(team_id="a").delete)
     assert reasons(site, mistake) == []

@@ -112,6 +112,7 @@ def test_the_digests_are_the_same_with_every_sqlite_and_python() -> None:
             CREATE TABLE "\U00010d50" (a INTEGER PRIMARY KEY, b);
             CREATE TABLE keyed (id INTEGER PRIMARY KEY, a, b REAL);
             INSERT INTO keyed SELECT rowid, a, a FROM t WHERE rowid < 27;
+            UPDATE keyed SET b = 0 WHERE b = 0; -- SQLite 3.55 stores the sign of -0.0.
         """)
         assert database_digests(c) == {
             SCHEMA: "f3cb4190168e4896c1ee6f131c8032ece13f23d453cc1c7f1bab2e87f88d808f",

@@ -638,10 +638,7 @@ class Capture:
         """
         keys = schema.foreign_keys(self.connection)
         is_required = any(key.on_update in schema.ROW_CHANGING_ACTIONS for key in keys)
-        written_keys = [
-            key for key in keys if written_tables >= {key.child.lower(), key.parent.lower()}
-        ]
-        if not is_required and not any(map(self._may_fail_between_rows, written_keys)):
+        if not (is_required or any(self._may_fail_early(key, written_tables) for key in keys)):
             return None
         children = {
             key.child for key in keys if written_tables & {key.child.lower(), key.parent.lower()}
@@ -651,12 +648,15 @@ class Capture:
             return False if is_required else None
         return True
 
-    def _may_fail_between_rows(self, key: schema.ForeignKey) -> bool:
+    def _may_fail_early(self, key: schema.ForeignKey, written_tables: set[str]) -> bool:
         """Return whether captured rows may violate an immediate foreign key temporarily.
 
         SQLite checks such a key at the end of a statement, so one statement can delete a parent
         before its children. That takes a table that refers to itself, or a trigger.
         """
+        tables = {key.child.lower(), key.parent.lower()}
+        if not tables <= written_tables:
+            return False
         child = schema.find_table_or_view(self.connection, key.child)
         assert child is not None
         # No pragma reports whether a key is deferred. All keys that Django creates are.
@@ -664,7 +664,7 @@ class Capture:
         if child.sql.upper().count("INITIALLY DEFERRED") == key_count:
             return False
         ((is_deferred_by_pragma,),) = self.connection.rows("PRAGMA defer_foreign_keys")
-        refers_to_itself = key.child.lower() == key.parent.lower()
+        refers_to_itself = len(tables) == 1
         return refers_to_itself or bool(self.project.tables or is_deferred_by_pragma)
 
     def has_reassigned_orphan(self, journal: Journal) -> bool:

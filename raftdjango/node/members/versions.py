@@ -25,8 +25,8 @@ UPGRADE_ADVICE = (
     "These releases are compatible. Upgrade the machines that run the older release, one at a time."
 )
 MIGRATION_ADVICE = (
-    "Ordinary writes are not affected. Install the same version on all machines before the next "
-    "migration, because each machine executes the migration's SQL itself."
+    "Install the same version on all machines soon, and before the next migration, because each "
+    "machine executes the migration's SQL itself."
 )
 
 

@@ -66,7 +66,7 @@ def sampling(monkeypatch, settings):
     settings.ROOT_URLCONF = __name__
     monkeypatch.setattr(sampler, "SocketClient", InProcessClient)
     monkeypatch.setattr(sampler, "REPORT_THRESHOLD_S", 0.001)
-    monkeypatch.setattr(sampler, "warning", mock.Mock(warn=warn_about_charge))
+    monkeypatch.setattr(sampler, "_warn", warn_about_charge)
     monkeypatch.setattr(sampler, "_recent_by_line", PerProcess(dict))
     line_reported.clear()
     token = callers.current_caller.set("view POST /checkout")

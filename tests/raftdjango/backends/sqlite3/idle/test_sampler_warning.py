@@ -17,6 +17,7 @@ from django.urls import path
 
 from raftdjango.backends.node_client import callers
 from raftdjango.backends.sqlite3.idle import sampler
+from raftdjango.backends.sqlite3.idle.sampler import _warn as warn
 from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import yield_lock
 from raftdjango.utils.forks import PerProcess
@@ -56,7 +57,6 @@ urlpatterns = [path("sync", checkout), path("async", async_checkout)]
 @pytest.fixture(autouse=True)
 def sampling(monkeypatch, settings):
     """Enable sampling, which is normally off in tests, and let `charge()` wait for a warning."""
-    warn = sampler._warn
 
     def warn_about_charge(hold, line, **options):
         if line == CHARGE_LINE:  # On a busy machine, any other line may be slow too.
@@ -175,7 +175,7 @@ def test_a_stuck_transaction_is_logged_and_a_blocked_handler_stops_no_heartbeat(
 
 def warn_about(*lines: str) -> None:
     for line in lines:
-        sampler._warn(mock.Mock(), line, get_idle_s=lambda: 1)
+        warn(mock.Mock(), line, get_idle_s=lambda: 1)
 
 
 def test_a_line_is_logged_once_per_interval(handler, monkeypatch):

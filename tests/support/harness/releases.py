@@ -47,6 +47,7 @@ MOVED_PACKAGES = {
     "entries": ["formats/entries"],
     "fileio": ["utils", "utils/files"],
     "machine": ["utils"],
+    "management": ["integration"],
     "messages": ["utils"],
     "sql": ["formats/sql"],
     "system_tables": ["formats/system_tables"],

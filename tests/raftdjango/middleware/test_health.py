@@ -89,7 +89,7 @@ def check(middleware=None, path="/raft/health"):
 
 
 def test_both_checks_share_one_recent_status(monkeypatch):
-    monkeypatch.setattr(health, "LIFETIME_S", 900)
+    monkeypatch.setattr(health, "RESULT_LIFETIME_S", 900)
     middleware = HealthCheckMiddleware(lambda request: None)
     with mock.patch.object(health, "_local_statuses", return_value=[READY]) as local_statuses:
         assert check(middleware) == check(middleware, WRITABLE) == OK

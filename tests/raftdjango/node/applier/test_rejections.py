@@ -27,8 +27,8 @@ from tests.support.sweeps import sweep_seeds
 
 APPLY_WITH_RELEASE = """
 import pickle, sys
-from raftdjango.node.applier import LogEntry
-from tests.raftdjango.node.applier.replica import Replica
+from raftdjango.applier import LogEntry
+from tests.raftdjango.applier.replica import Replica
 
 outcomes = []
 for batches in pickle.load(sys.stdin.buffer):

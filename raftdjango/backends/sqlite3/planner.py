@@ -184,11 +184,15 @@ class Planner:
             return None
         keyword = statement.parsed.keyword
         spec = self.blind_write_spec(keyword, statement.parsed.table)
-        if spec is None or keyword == "INSERT":
-            return spec
+        # The first write of any kind asks, so that later writes don't read the schema.
+        if spec is None or (self._may_cascade_wrongly() and keyword != "INSERT"):
+            return None
+        return spec
+
+    def _may_cascade_wrongly(self) -> bool:
+        """Return whether a cascade in the applier could fire a trigger, or miss its row."""
         project = self._capture.project
-        may_cascade_to_trigger = project.tables and project.has_actions
-        return None if may_cascade_to_trigger or self._has_ambiguous_keys() else spec
+        return bool(project.tables and project.has_actions) or self._has_ambiguous_keys()
 
     def _has_ambiguous_keys(self) -> bool:
         """Return whether a cascade in the applier could change the wrong row of some table."""

@@ -41,7 +41,10 @@ SHORT_WATCH = """
 import os
 
 if os.environ.get("SHORT_WATCH"):
-    from raftdjango.formats.archive import markers
+    try:
+        from raftdjango.formats.archive import markers
+    except ModuleNotFoundError:  # The image has release 0.9.
+        from raftdjango.archive import markers
 
     markers.REFRESH_INTERVAL_S = 6
     markers.WATCH_S = 18

@@ -27,7 +27,7 @@ DISCARD_COMMITS = """
 import os, pathlib, sys
 from raftcore.storage import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
-from raftdjango.formats.data_dir import layout
+from raftdjango.data_dir import layout  # This script runs in release 0.9.
 
 data, older_copy, index, *voters = sys.argv[1:]
 group = pathlib.Path(data, "raft/default")

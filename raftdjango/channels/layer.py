@@ -312,9 +312,9 @@ async def in_calling_thread(function: Callable[[], bool]) -> bool:
     Without such a thread, `sync_to_async()` would use the thread that all synchronous consumers
     share, and one slow consumer would delay every message.
 
-    asgiref has no documented way to tell whether there is such a thread, so this module reads two
-    of its undocumented attributes. A system check calls `supports_asgiref()` to verify that they
-    work.
+    asgiref has no documented way to tell whether there is such a thread, so `has_calling_thread()`
+    reads two of its undocumented attributes. A system check calls `supports_asgiref()` to verify
+    that they work.
     """
     if not has_calling_thread():
         return False

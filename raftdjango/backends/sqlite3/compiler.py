@@ -1,16 +1,14 @@
-"""Django's SQL compilers, extended in four ways.
+"""Django's SQL compilers, extended in three ways.
 
 * An INSERT includes a parameter for the auto-increment primary key. The parameter is NULL on the
   first execution, and a replay passes the key that SQLite generated.
 * `Now()` in a write is replaced with the current time, so that the statement can be a blind write
   and has the same effect in a replay.
-* An INSERT or UPDATE has no negative zero among its parameters.
 * `select_for_update()` locks rows. See `row_locks.py`.
 """
 
 from __future__ import annotations
 
-import sqlite3
 from decimal import Decimal
 from functools import partial
 from itertools import accumulate, chain, repeat
@@ -51,23 +49,6 @@ _OPAQUE_NODES = (Func, Subquery, Query)
 
 A function's template may repeat an argument, and a subquery uses a separate compiler.
 """
-STORES_NEGATIVE_ZERO = sqlite3.sqlite_version_info >= (3, 55)
-
-
-def _without_negative_zeros(sql: str, params: Any) -> tuple[str, Any]:
-    """Replace -0.0 and `Decimal("-0.00")`, so that a captured row is the same on every node.
-
-    A node with an earlier version of SQLite would store the value without its sign, and would then
-    reject the before-image in the row's next update.
-    """
-    if not STORES_NEGATIVE_ZERO:
-        return sql, params
-    return sql, tuple(
-        [
-            abs(value) if isinstance(value, float | Decimal) and not value else value
-            for value in params
-        ]
-    )
 
 
 class _NowAsValueMixin:
@@ -156,10 +137,7 @@ class SQLInsertCompiler(_NowAsValueMixin, compiler.SQLInsertCompiler):
 
     def as_sql(self) -> Any:  # type: ignore[override]
         """Return the SQL, which `execute_sql()` or `BulkCreate` may have compiled in advance."""
-        return self._precompiled_sql or self.connection.ops.bulk.sql_for_batch(self, self._compile)
-
-    def _compile(self) -> Any:
-        return [_without_negative_zeros(sql, params) for sql, params in super().as_sql()]
+        return self._precompiled_sql or self.connection.ops.bulk.sql_for_batch(self, super().as_sql)
 
     def pre_save_val(self, field: Any, obj: Any) -> Any:
         """Return the value to insert for a field.
@@ -199,7 +177,7 @@ class SQLUpdateCompiler(_NowAsValueMixin, compiler.SQLUpdateCompiler):
         alias = self.connection.alias
         if is_shard(alias):
             check_update(self.query, alias)
-        return _without_negative_zeros(*super().as_sql())
+        return super().as_sql()
 
 
 class SQLDeleteCompiler(_NowAsValueMixin, compiler.SQLDeleteCompiler):

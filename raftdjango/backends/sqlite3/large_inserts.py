@@ -21,7 +21,7 @@ from django.db import DatabaseError
 
 from raftdjango.backends.node_client import proposal_ids
 from raftdjango.backends.sqlite3.blind.by_key import parse_insert
-from raftdjango.backends.sqlite3.capture.triggers import RAW_TEXT
+from raftdjango.backends.sqlite3.capture.triggers import NEEDS_SQL
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.formats.entries import (
@@ -92,7 +92,7 @@ def should_stage(
         return False  # A failed INSERT counts as a read, because it reveals a conflicting row.
     return (
         is_large(row_count, size)
-        and (None, RAW_TEXT) not in journal.origins()
+        and (None, NEEDS_SQL) not in journal.origins()
         and size < STAGED_BYTES_MAX
         and local.capture.foreign_keys_enabled()
         and proposer.client.format_version() >= STAGED_FORMAT_VERSION

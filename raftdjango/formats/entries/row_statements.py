@@ -1,8 +1,9 @@
 """Express a row change as SQL when `Insert`, `Update` and `Delete` cannot represent it.
 
-This is necessary if the row contains `RawText`, or if it replaces conflicting rows without firing
-their triggers. The SQL uses only plain values, so it has the same effect on every node. A statement
-has no before-image, so its write-set must list every table in `Reads`.
+This is necessary if the row contains `RawText`, if the old row has -0.0 in a numeric column, or if
+the change replaces conflicting rows without firing their triggers. The SQL uses only plain values,
+so it has the same effect on every node. A statement has no before-image, so its write-set must list
+every table in `Reads`.
 """
 
 # ruff: noqa: S608 - Identifiers cannot be passed as parameters, so they are quoted instead.

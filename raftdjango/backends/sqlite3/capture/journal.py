@@ -11,6 +11,7 @@ import os
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING
 
+from raftdjango.backends.sqlite3.capture import negative_zeros
 from raftdjango.backends.sqlite3.capture.self_references import merge_self_updates
 from raftdjango.backends.sqlite3.capture.triggers import (
     ASSIGNED,
@@ -69,10 +70,12 @@ def operations(journal: Journal) -> Iterator[Operation]:
         row = values[: len(spec.table.columns)]
         if op in _CHANGE_OPS:
             change = _row_change(spec, op, old, row, assigned_positions)
-            if conflict_clause is None and not journal.has_raw_text:
-                yield change
+            if conflict_clause is not None or (
+                journal.needs_sql and _needs_sql(spec, row if op == DELETED else old, row)
+            ):
+                yield row_statement(change, conflict_clause or "", new_pins())
             else:
-                yield _as_sql_if_needed(change, conflict_clause, old + row)
+                yield change
             old = ()
             conflict_clause = None
         elif op == OLD:
@@ -93,21 +96,19 @@ def _row_change(
     spec: TableSpec, op: str, old: Row, row: Row, assigned_positions: Row
 ) -> Insert | Update | Delete:
     table = spec.table
+    if op == DELETED:
+        return Delete(table, _require_key(table, row), row_digest(row))
+    if negative_zeros.STORES_SIGN:
+        row = negative_zeros.remove(spec, row)
     if op == INSERTED:
         _require_key(table, row)
         return Insert(table, row)
-    if op == NEW:
-        return _build_update(spec, old, row, assigned_positions)
-    return Delete(table, _require_key(table, row), row_digest(row))
+    return _build_update(spec, old, row, assigned_positions)
 
 
-def _as_sql_if_needed(
-    change: Insert | Update | Delete, conflict_clause: str | None, values: Row
-) -> Operation:
-    """Convert the change to SQL if it may replace rows or contains text that is not valid UTF-8."""
-    if conflict_clause is not None or RawText in map(type, values):
-        return row_statement(change, conflict_clause or "", new_pins())
-    return change
+def _needs_sql(spec: TableSpec, old: Row, row: Row) -> bool:
+    """Return whether a change has text that is not valid UTF-8, or has no certain before-image."""
+    return RawText in map(type, old + row) or bool(old and negative_zeros.find(spec, old))
 
 
 def changed_rows(capture: Capture, after: int = 0) -> list[LockedRow]:

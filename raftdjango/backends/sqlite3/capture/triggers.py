@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.utils.functional import cached_property
 
 from raftdjango.backends.sqlite3 import last_write
+from raftdjango.backends.sqlite3.capture import negative_zeros
 from raftdjango.backends.sqlite3.capture.guard import JOURNAL, Guard
 from raftdjango.backends.sqlite3.capture.project_triggers import (
     DELETE_MARKER_SQL,
@@ -92,8 +93,8 @@ ORPHAN = "K"
 The rowid is appended to this letter so that it is still available in `PackedRows.origins` after
 packing.
 """
-RAW_TEXT = "T"
-"""A pseudo-kind that `Journal.origins()` reports if the journal contains invalid UTF-8 text."""
+NEEDS_SQL = "T"
+"""A pseudo-kind that `Journal.origins()` reports if `Journal.needs_sql` is true."""
 UNCAPTURED = "U"
 """A pseudo-kind in `PackedRows.origins` for a change that was not captured row by row."""
 PACKED = "P"
@@ -136,7 +137,8 @@ class Journal(NamedTuple):
     rows: Sequence[JournalRow]
     """The rows that have not been packed. They follow the packed rows in the journal."""
     specs: dict[int, TableSpec]
-    has_raw_text: bool = False
+    needs_sql: bool = False
+    """Whether some row has a value that only a statement can replicate. See `row_statements.py`."""
     packed: Sequence[PackedRows] = ()
     positions: Mapping[Table, int] = {}
     """Maps each table to the number that identifies it in the packed operations."""
@@ -161,8 +163,8 @@ class Journal(NamedTuple):
         Packed rows are included unless `packed` is false.
         """
         origins = {(spec_number, op) for spec_number, op, _ in self.rows}
-        if self.has_raw_text:
-            origins.add((None, RAW_TEXT))
+        if self.needs_sql:
+            origins.add((None, NEEDS_SQL))
         if packed:
             for packed_rows in self.packed:
                 origins.update(packed_rows.origins)
@@ -617,7 +619,7 @@ class Capture:
         """Return a copy of the journal to commit, checking foreign keys if the applier cannot."""
         journal = self.read()
         origins = journal.origins()
-        sql_ops = {op for _, op in origins} & {REPLACING, STATEMENT, RAW_TEXT}
+        sql_ops = {op for _, op in origins} & {REPLACING, STATEMENT, NEEDS_SQL}
         if not (sql_ops and self.foreign_keys_enabled()):
             return journal
         written_tables = {
@@ -708,7 +710,7 @@ class Capture:
         return Journal(
             rows=rows,
             specs=dict(self.specs),
-            has_raw_text=has_raw_text,
+            needs_sql=has_raw_text or negative_zeros.occur_in(rows, self.specs, {OLD, DELETED}),
             packed=packed,
             positions=self.positions,
         )

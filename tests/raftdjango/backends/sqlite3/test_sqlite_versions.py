@@ -11,14 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 import apsw
 import pytest
-from django.db import connections, transaction
 
-from raftdjango.backends.sqlite3 import compiler
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
 from raftdjango.backends.sqlite3.blind.by_key import PlainInsert, build_inserts, change_by_key
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.formats.sql.values import bound_row, to_number
-from tests.support.backend.models import Reading
 from tests.support.sweeps import sweep_seeds
 
 pytestmark = pytest.mark.extended
@@ -165,24 +162,6 @@ def test_a_negative_zero_is_stored_in_the_same_way_by_both_versions(column: str,
             for connection in (old, new):
                 connection.execute(f"INSERT INTO t ({column}) VALUES (?)", (value,))
         assert shown(old.execute(ALL)) == shown(new.execute(ALL))
-
-
-@pytest.mark.django_db
-def test_the_orm_passes_no_negative_zero_to_an_sqlite_that_would_store_it(monkeypatch):
-    monkeypatch.setattr(compiler, "STORES_NEGATIVE_ZERO", True)
-    zeros = {"number": -0.0, "amount": Decimal("-0.00")}
-    passed = []
-
-    def record(execute, sql, params, many, context):
-        passed.extend(float(value) for value in params or () if type(value) in {float, Decimal})
-        return execute(sql, params, many, context)
-
-    with connections["default"].execute_wrapper(record), transaction.atomic():
-        Reading.objects.create(**zeros).save()
-        Reading.objects.bulk_create([Reading(**zeros), Reading(**zeros)])
-        Reading.objects.bulk_update([Reading(pk=1, **zeros)], zeros)
-        Reading.objects.update(number=-1.5, amount=Decimal("-2.5"))
-    assert list(map(repr, passed)) == ["0.0"] * 10 + ["-1.5", "-2.5"]
 
 
 @pytest.mark.parametrize("column", COLUMNS)

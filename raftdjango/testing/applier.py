@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftdjango.backends.sqlite3.capture import negative_zeros
 from raftdjango.formats.entries import Statement, decode_command
 from raftdjango.formats.system_tables.errors import EnvironmentFault
 from raftdjango.formats.system_tables.schema import PREFIX
@@ -16,7 +17,7 @@ from raftdjango.node.applier.statements import execute_pinned
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.formats.entries import ApplyResult, WriteSet
+    from raftdjango.formats.entries import ApplyResult, Row, WriteSet
     from raftdjango.formats.sql.pinning import Pinning
     from raftdjango.node.applier import LogEntry
 
@@ -91,11 +92,18 @@ def expected_digest(connection: sqlite3.Connection, write_set: WriteSet) -> byte
         for operation in write_set.operations
         if not isinstance(operation, Statement)
     ]
+    row_factory = _with_equal_zeros if negative_zeros.STORES_SIGN else None
     if len(tables) < len(write_set.operations):
-        return tables_digest(connection, project_tables(connection))
+        return tables_digest(connection, project_tables(connection), row_factory)
     # Skip system tables. A legacy write-set may refer to `raftdjango_key`, which is modified only
     # by the applier.
-    return tables_digest(connection, {name for name in tables if not name.startswith(PREFIX)})
+    names = {name for name in tables if not name.startswith(PREFIX)}
+    return tables_digest(connection, names, row_factory)
+
+
+def _with_equal_zeros(cursor: sqlite3.Cursor, row: Row) -> Row:
+    """Replace each zero with the integer 0, because the nodes store a local -0.0 as 0.0 or 0."""
+    return tuple(0 if value == 0 else value for value in row)
 
 
 def verify_digest(connection: sqlite3.Connection, write_set: WriteSet) -> None:

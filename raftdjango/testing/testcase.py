@@ -26,8 +26,6 @@ from raftdjango.backends.node_client import Outcome
 from raftdjango.backends.node_client.own_writes import record_commit
 from raftdjango.backends.sqlite3 import committer
 from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
-from raftdjango.backends.sqlite3.capture import negative_zeros
-from raftdjango.backends.sqlite3.capture.triggers import INSERTED, NEW
 from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.replication import replication_of, test_case_write_counts
@@ -378,8 +376,6 @@ class CommitterUnderTest(committer.Committer):
         write_set = super().build_write_set(journal)
         if write_set is None or not _verifies_replication(self.django.wrapper):
             return write_set
-        if negative_zeros.occur_in(journal.rows, journal.specs, {INSERTED, NEW}):
-            return write_set  # The nodes store these values without their sign.
         with self.local.connection.without_factories():
             digest = expected_digest(self.local.connection, write_set)
         return replace(write_set, expected_digest=digest)

@@ -21,6 +21,7 @@ from contextlib import closing
 from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.backends.sqlite3.capture import negative_zeros
 from raftdjango.backends.sqlite3.cursor import BlindResult, UserStatement
 from raftdjango.backends.sqlite3.large_changes import (
     KEYS_PER_OPERATION,
@@ -42,6 +43,7 @@ from raftdjango.formats.sql.values import INTEGER_MIN, size_of
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
+    from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.formats.entries import Operation, Table
     from raftdjango.formats.sql.tokenizer import Token
 
@@ -127,7 +129,7 @@ class LargeBatches(LargeChanges):
         spec_number = self._local.capture.uninstall(plan.spec)
         try:
             if statement.is_insert:
-                inserts = self._insert(statement, plan.spec.table)
+                inserts = self._insert(statement, plan.spec)
                 self._packer.append(inserts, spec_number, part_length=CHUNK_EXECUTIONS)
             else:
                 self._packer.append(self._change(statement, plan), spec_number)
@@ -136,7 +138,8 @@ class LargeBatches(LargeChanges):
                 raise
             raise NotListable from error
 
-    def _insert(self, chunk: UserStatement, table: Table) -> Iterable[Operation]:
+    def _insert(self, chunk: UserStatement, spec: TableSpec) -> Iterable[Operation]:
+        table = spec.table
         name = f"main.{quote(table.name)}"
         connection = self._local.connection
         ((last_rowid,),) = connection.rows(
@@ -153,6 +156,8 @@ class LargeBatches(LargeChanges):
         )
         if len(rows) != chunk.cursor.rowcount:
             raise NotListable
+        if negative_zeros.STORES_SIGN:
+            rows = [negative_zeros.remove(spec, row) for row in rows]
         return map(Insert, repeat(table), rows)
 
     def _change(self, chunk: UserStatement, plan: Plan) -> Iterable[Operation]:

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.db import OperationalError
 
 from raftdjango.backends.node_client import INTERRUPTED
+from raftdjango.backends.sqlite3.capture import negative_zeros
 from raftdjango.backends.sqlite3.capture.guard import CHANGED_ROWS
 from raftdjango.backends.sqlite3.capture.packing import PackingFailed, check_memory
 from raftdjango.backends.sqlite3.last_write import called_functions
@@ -356,7 +357,8 @@ def listing_operation(plan: Plan, keys: Row, *new_values: Row) -> ChangeWhere:
         case = f"CASE {key}{' WHEN ? THEN ?' * len(keys)} END"
         names = [quote(table.columns[position]) for position in change.columns]
         sql = f"SET {', '.join(f'{name} = {case}' for name in names)}"
-        for values in new_values:
+        for position, stored_values in zip(change.columns, new_values, strict=True):
+            values = negative_zeros.remove_from_column(plan.spec, position, stored_values)
             parameters += tuple(chain.from_iterable(zip(keys, values, strict=True)))
     # The range limits the work even if outdated statistics make SQLite ignore the list.
     condition = f"WHERE {key} BETWEEN ? AND ?"

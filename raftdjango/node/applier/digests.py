@@ -16,7 +16,7 @@ from functools import partial
 from hashlib import blake2b, sha256
 from itertools import compress
 from operator import methodcaller
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgpack import Packer  # type: ignore[import-untyped]
 
@@ -29,7 +29,7 @@ from raftdjango.formats.sql.virtual_tables import shadow_tables, virtual_tables
 from raftdjango.formats.system_tables.schema import existing_system_tables, is_project_name
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
 Digests = dict[str, str]
 """The digests of the schema and of each table.
@@ -101,14 +101,18 @@ def _ordered_digest(connection: sqlite3.Connection, name: str) -> str | None:
         return None
 
 
-def tables_digest(connection: sqlite3.Connection, tables: Iterable[str]) -> bytes:
+def tables_digest(
+    connection: sqlite3.Connection,
+    tables: Iterable[str],
+    row_factory: Callable[[sqlite3.Cursor, Any], object] | None = None,
+) -> bytes:
     """Return a digest of the values stored in the given tables, read in key order.
 
     The digest excludes generated columns and implicit rowids. An empty table has the same digest as
-    a missing table.
+    a missing table. Only tests pass `row_factory`, to ignore certain differences.
     """
     cursor = connection.cursor()
-    cursor.row_factory = None
+    cursor.row_factory = row_factory
     lower_names = sorted({name.lower() for name in tables})
     return read_any_text(connection, lambda: _digest(cursor, lower_names))[0]
 

@@ -160,9 +160,12 @@ def _build_update(spec: TableSpec, old: Row, new: Row, assigned_positions: Row) 
     changes = changes_between(old, new)
     _require_key(table, new)
     if spec.update_of is not None:
-        positions = {position for position, _ in changes} | spec.update_of.intersection(
-            assigned_positions
-        )
+        positions = {position for position, _ in changes}
+        if negative_zeros.STORES_SIGN:
+            # Removing the sign from a column that was not assigned must not fire its triggers.
+            zeros = [position for position in negative_zeros.find(spec, old) if new[position] == 0]
+            positions -= spec.update_of.intersection(zeros)
+        positions |= spec.update_of.intersection(assigned_positions)
         if not positions:
             # Assign a column that appears in no `UPDATE OF` clause, so that only triggers without a
             # column list fire.

@@ -47,3 +47,10 @@ def remove(spec: TableSpec, row: Row) -> Row:
     if positions := find(spec, row):
         return tuple(0.0 if position in positions else value for position, value in enumerate(row))
     return row
+
+
+def remove_from_column(spec: TableSpec, position: int, values: Row) -> Row:
+    """Return the values of one column, with 0.0 instead of -0.0 if the column is numeric."""
+    if STORES_SIGN and position in spec.numeric:
+        return tuple(value + 0.0 if type(value) is float else value for value in values)
+    return values

@@ -70,12 +70,8 @@ def operations(journal: Journal) -> Iterator[Operation]:
         row = values[: len(spec.table.columns)]
         if op in _CHANGE_OPS:
             change = _row_change(spec, op, old, row, assigned_positions)
-            if conflict_clause is not None or (
-                journal.needs_sql and _needs_sql(spec, row if op == DELETED else old, row)
-            ):
-                yield row_statement(change, conflict_clause or "", new_pins())
-            else:
-                yield change
+            has_special_value = journal.needs_sql and _needs_sql(spec, op, old, row)
+            yield _as_sql_if_needed(change, conflict_clause, has_special_value=has_special_value)
             old = ()
             conflict_clause = None
         elif op == OLD:
@@ -106,9 +102,19 @@ def _row_change(
     return _build_update(spec, old, row, assigned_positions)
 
 
-def _needs_sql(spec: TableSpec, old: Row, row: Row) -> bool:
+def _needs_sql(spec: TableSpec, op: str, old: Row, row: Row) -> bool:
     """Return whether a change has text that is not valid UTF-8, or has no certain before-image."""
-    return RawText in map(type, old + row) or bool(old and negative_zeros.find(spec, old))
+    before = row if op == DELETED else old
+    return RawText in map(type, old + row) or bool(before and negative_zeros.find(spec, before))
+
+
+def _as_sql_if_needed(
+    change: Insert | Update | Delete, conflict_clause: str | None, *, has_special_value: bool
+) -> Operation:
+    """Convert the change to SQL if it may replace rows, or if one of its values requires SQL."""
+    if conflict_clause is not None or has_special_value:
+        return row_statement(change, conflict_clause or "", new_pins())
+    return change
 
 
 def changed_rows(capture: Capture, after: int = 0) -> list[LockedRow]:

@@ -19,7 +19,6 @@ from raftdjango.hosting.container.machine import Machine
 from raftdjango.hosting.container.supervisor import log
 from raftdjango.hosting.container.volume import find_abandoned_queue, find_unprotected_data
 from raftdjango.hosting.cutover.loading import load_project
-from raftdjango.hosting.systemd.celery_needs import SERVICE_MODULE
 from raftdjango.hosting.systemd.project import inspect_project, required_directories
 from raftdjango.hosting.systemd.units import graceful_signal
 from raftdjango.integration.migration_analysis.reports import MigrationProblem
@@ -92,8 +91,6 @@ def _describe(project: Project, verdict: Verdict) -> None:
     verdict.workers = {
         name: (command, graceful_signal(command)) for name, command in commands.items() if command
     }
-    verdict.can_fork_beat = (
-        "beat" in project.commands and SERVICE_MODULE in project.commands["celery"]
-    )
+    verdict.can_fork_beat = "beat" in project.commands
     schedules = {name: job["schedule"] for name, job in deploy_settings().jobs.items()}
     verdict.jobs = {name: (schedules[name], job[1]) for name, job in project.jobs.items()}

@@ -92,6 +92,13 @@ def test_yes_does_not_install_other_code_with_a_change_of_machines(project, flee
     fleet.assert_deployed(3)
 
 
+def test_a_script_can_change_the_machines_and_the_code_in_one_deploy(project, fleet):
+    project.edit_code()
+    change_machines(project, "add")
+    project.operator.type("deploy --yes --machines-and-code")
+    fleet.assert_deployed(3)
+
+
 @pytest.mark.parametrize(("answer", "version"), [("1", 2), ("2", 3)])
 def test_operator_chooses_the_code(project, fleet, answer, version):
     project.edit_code()

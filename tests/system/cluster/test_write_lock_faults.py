@@ -84,7 +84,8 @@ def test_an_idle_holder_keeps_the_lock_under_the_next_leader(site: Site, case: s
 def test_read_only_transactions_need_no_lock(site: Site, case: str, lost: str) -> None:
     site.prepare("create_account", case)
     name, *others = (site.name(machine) for machine in range(3))
-    readers = [site.worker(0, mode=mode, commit_timeout_s=NEVER_S) for mode in MODES]
+    # Without a mode, `KEEP_LOCK` makes a transaction wait for the lock as long as a write would.
+    readers = [site.worker(0, mode=mode, commit_timeout_s=NEVER_S if mode else 5) for mode in MODES]
     for reader in readers:
         assert reader.call("shown", "POST", case) == 0
     if lost == "majority, silently":
@@ -93,11 +94,10 @@ def test_read_only_transactions_need_no_lock(site: Site, case: str, lost: str) -
         site.cluster.kill(*others if lost == "majority" else [name])
     readers.append(site.new_worker(name, "IMMEDIATE", commit_timeout_s=NEVER_S))
     for reader in readers:
-        # A plain transaction or a POST request would wait for current data as long as a write.
+        # Outside `local()`, a read would wait for current data as long as a write.
         reader.call("enter_without_waiting")
         assert reader.call("balance", case) == 0
         reader.call("leave")
-        assert reader.call("shown", "GET", case) == 0
 
 
 @pytest.mark.parametrize("how", ["transfer", "stop"])

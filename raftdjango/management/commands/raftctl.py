@@ -38,6 +38,7 @@ from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.utils.files.sqlite_temp import set_sqlite_temp_directory
 from raftdjango.utils.files.temporary import temporary_directory
+from raftdjango.utils.files.unix import IS_UNIX, UNIX_REQUIRED
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -131,7 +132,10 @@ def parse(words: Sequence[str]) -> tuple[type[cli.Command], Namespace]:
     if not words:
         raise UsageError(format_overview())
     name, *arguments = words
-    parser = Parser(_find_entry(name))
+    entry = _find_entry(name)
+    if not (IS_UNIX or entry.is_light):  # Windows cannot even import the other commands.
+        raise UsageError(UNIX_REQUIRED)
+    parser = Parser(entry)
     options = parser.parse(arguments)
     if parser.entry.uses_ssh:
         check_no_site(options)

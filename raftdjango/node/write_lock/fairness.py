@@ -114,7 +114,10 @@ class LockFairness:
 
         Only one measurement runs at a time.
         """
-        if peer_index < local_index and not self.is_starved:
+        is_ahead = peer_index < local_index
+        # An idle cluster repeats an index that even a slow machine has reached, so it must be new.
+        is_level = self._measured_index < peer_index == local_index
+        if (is_ahead or is_level) and not self.is_starved:
             # If all machines are overloaded, they take turns at lagging, and none is to blame.
             self._last_prompt_at = now
         if not self.awaited_index and peer_index > self._measured_index:

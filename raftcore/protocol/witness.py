@@ -9,8 +9,8 @@ That is safe, but does not keep the cluster available. If the leader sends the w
 only the leader holds, and then fails, no remaining node can win the witness's vote. So while the
 voters with data are working, the witness learns of an entry only after they have formed a quorum
 for it by themselves. Any single failure then leaves a node that can lead. If they form no quorum
-for an election timeout, the leader needs the witness in order to commit, and sends it all entries
-that are durable on some voter.
+for an election timeout, and the witness still answers, the leader needs the witness in order to
+commit, and sends it all entries that are durable on some voter.
 
 From then until the silent voter has caught up, the other voter with data must not fail. That second
 failure would lose no data, but no node could write until that voter is back.
@@ -91,14 +91,26 @@ def index_limit(node: Node, leader_state: LeaderState) -> int:
     if not _has_quorum_without_witnesses(membership):
         return safe
     agreed = quorum.reached(membership, held)
-    waited_ms = node.now_ms - leader_state.agreed_since_ms
-    in_time = waited_ms < node.config.election_timeout_ms
+    deadline_ms = leader_state.agreed_since_ms + node.config.election_timeout_ms
+    in_time = node.now_ms < deadline_ms
     if agreed >= leader_state.agreed_next:
         leader_state.witnesses_needed = leader_state.witnesses_needed and not in_time
         leader_state.agreed_next, leader_state.agreed_since_ms = log.last_index, node.now_ms
-    elif not in_time:
+    elif _witness_answered_since(node, leader_state, deadline_ms):
         leader_state.witnesses_needed = True
     return safe if leader_state.witnesses_needed else agreed
+
+
+def _witness_answered_since(node: Node, leader_state: LeaderState, time_ms: int) -> bool:
+    """Return whether a witness's answer shows that the leader could still receive at `time_ms`.
+
+    A leader that hears nobody is itself the failed node, and must leave the others able to elect.
+    """
+    return any(
+        progress.heard_ms is not None and progress.heard_ms >= time_ms
+        for member, progress in leader_state.progress.items()
+        if member in node.membership.witnesses
+    )
 
 
 def _has_quorum_without_witnesses(membership: Membership) -> bool:

@@ -187,6 +187,7 @@ def test_witness_completes_quorum_when_data_voter_is_unresponsive():
     node = leader()
     node.propose(b"x")
     let_pass(node, ELECTION_MS - 1, "w")
+    answer_heartbeat(node, "w")
     assert sent_to(node, "w") == [2]
     assert node.core.commit_index == 1
     witnessed(node)

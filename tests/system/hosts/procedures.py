@@ -7,6 +7,7 @@ import re
 import shlex
 import textwrap
 import uuid
+from collections.abc import Sequence
 
 from tests import ROOT
 from tests.system.hosts.deployment import BalancedSite
@@ -65,6 +66,14 @@ def advised(output: str, name: str) -> str:
     match = re.search(rf"'(raftdjango {name}\b[^']*)'", " ".join(output.split()))
     assert match, f"The output does not recommend {name}:\n{output}"
     return match[1]
+
+
+def stop_all_units(hosts: Sequence[Host]) -> None:
+    """Stop the workers first, because a running task waits for a majority to store its result."""
+    for host in hosts:
+        host.run("systemctl stop 'mysite-beat*' 'mysite-celery*'")
+    for host in hosts:
+        host.run(STOP_UNITS)
 
 
 def query(host: Host, sql: str, path: str = f"{DATA}/db.sqlite3") -> list:

@@ -13,6 +13,7 @@ from tests.system.hosts.procedures import (
     ManualSite,
     advised,
     printed,
+    stop_all_units,
 )
 from tests.system.hosts.waiting import wait_until
 
@@ -65,8 +66,7 @@ def test_lost_writes_are_recovered(site: ManualSite) -> None:
 def test_split_brain_after_a_recovery_without_the_log_is_resolved(site: ManualSite) -> None:
     section = "guides/disaster-recovery#Resolve a split brain"
     first, *others = site.hosts
-    for host in site.hosts:
-        host.run(STOP_UNITS)
+    stop_all_units(site.hosts)
     without_log = printed("guides/disaster-recovery#If `recover` fails on a log entry", "set-aside")
     run_for(site, first, without_log)
     run_for(site, first, f"{RECOVER} --database default")

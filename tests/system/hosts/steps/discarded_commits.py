@@ -12,7 +12,7 @@ from raftdjango import __version__
 from tests.system.hosts.deployment import RAFTNODE
 from tests.system.hosts.earlier_sites import UpgradedSite
 from tests.system.hosts.host import Host
-from tests.system.hosts.procedures import DATA, STOP_UNITS, printed, query
+from tests.system.hosts.procedures import DATA, printed, query, stop_all_units
 from tests.system.hosts.waiting import wait_until
 
 SECTION = "guides/upgrades#No node starts after a crash"
@@ -57,8 +57,7 @@ def crash_and_discard_commits(site: UpgradedSite) -> None:
     site.clients.wait_for_writes(10)
     for host in site.hosts:
         wait_until(lambda host=host: applied_index(host) > compacted_index, f"writes on {host}")
-    for host in site.hosts:
-        host.run(STOP_UNITS)
+    stop_all_units(site.hosts)
     voters = [host.name for host in site.hosts]
     for host in site.hosts:
         run_python(host, DISCARD_COMMITS, DATA, OLDER_COPY, str(compacted_index), *voters)

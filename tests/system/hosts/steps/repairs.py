@@ -9,12 +9,12 @@ from tests.system.hosts.procedures import (
     DATA,
     ORDERS,
     START_UNITS,
-    STOP_UNITS,
     ManualSite,
     advised,
     printed,
     python,
     query,
+    stop_all_units,
 )
 from tests.system.hosts.waiting import wait_until
 
@@ -48,8 +48,7 @@ def active_units(host: Host) -> set[str]:
 
 def test_database_that_is_corrupt_everywhere_is_rebuilt(site: ManualSite) -> None:
     """This test must precede every restore, because the log does not contain restored files."""
-    for host in site.hosts:
-        host.run(STOP_UNITS)
+    stop_all_units(site.hosts)
     for host in site.hosts:
         query(host, "PRAGMA wal_checkpoint(TRUNCATE)")
         host.run(f"dd if=/dev/urandom of={DATA}/db.sqlite3 bs=4096 count=1 conv=notrunc")

@@ -260,7 +260,12 @@ class Rollout(RolloutContext):
             lines = [f"{node}: The raftnode is not ready: {problems[node]}" for node in problems]
             return None if ready else "\n".join(lines)
 
-        wait_until(find_problem, OUTAGE_ADVICE)
+        try:
+            wait_until(find_problem, OUTAGE_ADVICE)
+        except OperationAborted:
+            # A raftnode listens before it opens its data, so it can exit after it seemed to start.
+            on_each(self.machines, lambda item: item.call(activation.check_started_raftnode))
+            raise
         # A new machine, or one that has missed a deploy, does not have the running release.
         return max(ready, key=lambda machine: _seniority(self.states[machine.node]))
 

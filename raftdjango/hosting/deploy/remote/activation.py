@@ -99,6 +99,12 @@ def start_raftnode(site: Site, release_id: str) -> None:
     unit.wait(site, "The raftnode", lambda: probes.connection_error(site.node_url))
 
 
+def check_started_raftnode(site: Site) -> None:
+    """Raise `StepFailed` with the raftnode's log if this deploy has started it, and it exited."""
+    if unit := services.started_units.get(site.raftnode_unit):
+        unit.check()
+
+
 def wait_for_raftnode(site: Site) -> None:
     """Wait until the raftnode has joined the cluster and caught up."""
     unit = StartedUnit(site.raftnode_unit)

@@ -90,6 +90,7 @@ REAL_CALLS = {
     acme.missing_certificates,
     activation.activate,
     activation.active_release,
+    activation.check_started_raftnode,
     activation.must_restart_raftnode,
     activation.runs_release,
     activation.start_raftnode,

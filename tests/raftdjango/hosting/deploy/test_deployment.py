@@ -663,3 +663,13 @@ def test_empty_machines_are_not_started_if_the_survivor_reports_no_cluster(fleet
     with pytest.raises(OperationAborted, match="n1: This machine has run the site before"):
         fleet.deploy(1)
     assert fleet.clusters_formed == 1
+
+
+def test_raftnode_that_exits_after_it_began_to_listen_is_reported_with_its_log(fleet, monkeypatch):
+    fleet.deploy("v1")
+    for host in fleet.hosts.values():
+        host.running.clear()
+        host.caddy.log = "The entries in between are missing."
+    monkeypatch.setattr(probes, "connection_error", lambda url: None)
+    with pytest.raises(OperationAborted, match=r"(?s)raftnode.service exited.*in between are"):
+        fleet.deploy("v2", crashes=RAFTNODE)

@@ -91,13 +91,15 @@ class Recorder:
         return results
 
     def timeline(self) -> Timeline:
-        for segment in split_into_segments(self.entries[self._flushed :]):
+        # A named lock's thread may add entries meanwhile, and they belong to the next call.
+        pending = self.entries[self._flushed :]
+        for segment in split_into_segments(pending):
             after_ms = self._last.cluster_ms
             write_segment(
                 self._timeline, segment, after_ms=after_ms, machine="n1", directory=files.RECENT
             )
             self._last = segment[-1]
-        self._flushed = len(self.entries)
+        self._flushed += len(pending)
         self._timeline.refresh()
         return self._timeline
 

@@ -76,7 +76,11 @@ class DatabaseFileCheck:
         return True
 
     def _data_version(self) -> int:
-        """Return a number that changes whenever another connection commits."""
+        """Return a number that changes whenever another connection commits.
+
+        It also changes if another connection restarts the write-ahead log, as a large migration
+        can. That cannot be told from a commit, so it causes a needless comparison.
+        """
         ((version,),) = self._cursor.execute("PRAGMA main.data_version").fetchall()
         return int(version)
 

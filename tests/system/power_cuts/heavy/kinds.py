@@ -21,13 +21,14 @@ class Kind(NamedTuple):
     """The beginning of the `IntegrityError` that the application must get."""
     adds_products: bool = False
     raises_prices: bool = False
+    migrates: bool = False
 
 
 KINDS = (
     # Entries that outgrow the page cache
     Kind("large_import", Spill("InsertStaged"), adds_products=True),
     Kind("large_update", Spill("ChangeWhere"), raises_prices=True),
-    Kind("large_migration", Spill("Insert Statement"), raises_prices=True),
+    Kind("large_migration", Spill("Insert Statement"), raises_prices=True, migrates=True),
     # Entries that are rejected late
     Kind("rejected_import", Spill("Insert", FOREIGN_KEY_FAILED), FOREIGN_KEY_FAILED),
     Kind(
@@ -40,7 +41,12 @@ KINDS = (
     Kind("failing_update", Spill("ChangeWhere", ONE_BY_ONE), CHECK_FAILED),
     Kind("failing_delete", Spill("ChangeWhere", FOREIGN_KEY_FAILED), FOREIGN_KEY_FAILED),
     # Failing migrations
-    Kind("failing_rebuild", Spill(MIGRATE, CHECK_FAILED), CHECK_FAILED),
-    Kind("failing_data_step", Spill("Insert Statement", FOREIGN_KEY_FAILED), FOREIGN_KEY_FAILED),
-    Kind("failing_drop", Spill("Statement"), FOREIGN_KEY_FAILED),
+    Kind("failing_rebuild", Spill(MIGRATE, CHECK_FAILED), CHECK_FAILED, migrates=True),
+    Kind(
+        "failing_data_step",
+        Spill("Insert Statement", FOREIGN_KEY_FAILED),
+        FOREIGN_KEY_FAILED,
+        migrates=True,
+    ),
+    Kind("failing_drop", Spill("Statement"), FOREIGN_KEY_FAILED, migrates=True),
 )

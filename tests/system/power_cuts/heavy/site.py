@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -61,6 +62,8 @@ class HeavySite(Site):
         self._initial_downloads: dict[str, int] = {}
         self._job: Job | None = None
         self._job_workers: dict[str, Worker] = {}
+        self._migrated: set[tuple[str, str]] = set()
+        """The machine and alias of each migration that has begun."""
         self._readers: dict[Worker, tuple[str, int]] = {}
         """The alias of each long reader's database, and the number of items in its snapshot."""
 
@@ -83,7 +86,7 @@ class HeavySite(Site):
         """Do heavy work on a machine, and assert that it spills and ends as its kind prescribes."""
         machines = [name] if kind.spill.operations == MIGRATE else self.machines
         counts = {machine: len(self.spills(machine, alias)) for machine in machines}
-        error = _error_of(self._job_worker(name).begin(kind.name, alias, self._rows))
+        error = _error_of(self._begin(kind, name, alias))
         _assert_ended_as_prescribed(kind, error)
         self._expected[alias] = self._expected[alias].after(kind)
         self._await_applied(alias, name)
@@ -95,7 +98,7 @@ class HeavySite(Site):
         """Begin heavy work, and return when the first of its transactions has spilled."""
         assert self._job is None
         count = len(self.spills(name, alias))
-        worker = self._job_worker(name).begin(kind.name, alias, self._rows)
+        worker = self._begin(kind, name, alias)
         self._job = Job(kind, alias, worker)
         wait_until(
             lambda: len(self.spills(name, alias)) > count or worker.has_answered,
@@ -104,6 +107,11 @@ class HeavySite(Site):
 
     def spills(self, name: str, alias: str) -> list[Spill]:
         return read_spills(self.log_path(name, f"{self.databases[alias]}.spills"))
+
+    def _begin(self, kind: Kind, name: str, alias: str) -> Worker:
+        if kind.migrates:
+            self._migrated.add((name, alias))
+        return self._job_worker(name).begin(kind.name, alias, self._rows)
 
     def _job_worker(self, name: str) -> Worker:
         if self._job_workers.get(name) not in self.workers:
@@ -160,6 +168,15 @@ class HeavySite(Site):
             for alias, expected in self._expected.items():
                 contents = self._contents(name, alias)
                 assert contents == expected, f"{alias} on {name} has {contents}, not {expected}."
+
+    def _unexplained_log(self, name: str) -> str:
+        # A migration that spills restarts a fully copied write-ahead log. SQLite reports that to
+        # the raftnode as it would a commit, and the comparison that follows logs any difference.
+        log = self.log_of(name)
+        for alias in self.databases:
+            if (name, alias) in self._migrated:
+                log = re.sub(rf"(?m)^.* Group {alias}: Another program has written .*$", "", log)
+        return log
 
     def _downloads(self) -> dict[str, int]:
         """Count each member's snapshots. Replicas are exempt, because no log is kept for them."""

@@ -29,20 +29,17 @@ from tests.system.releases.stored import (
     pack,
 )
 
-LEVELS = {"0.1": 1, "0.2": 7} | dict.fromkeys(["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9"], 9)
+LEVELS = dict.fromkeys(releases.COMMITS, 9) | {"0.1": 1, "0.2": 7}
 RACES = ("update", "locked read", "query", "deleted row", "row count", "keys", "keys alone")
-FEW_ROWS = {
+FEW_ROWS = {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"}
+"""Lowered thresholds for the encodings of large writes."""
+EARLIER_FEW_ROWS = {
     "0.1": {},
     "0.2": {"PIECE_BYTES, PIECE_ROWS": "2**21, 10", "ROWS_MIN": "20"},
     "0.3": {"PIECE_BYTES, PIECE_ROWS": "2**21, 10", "ROWS_MIN": "20", "DELETED_ROWS_MIN": "20"},
     "0.4": {"PIECE_BYTES, PIECE_ROWS": "2**21, 10", "ROWS_MIN": "20", "DELETED_ROWS_MIN": "20"},
-    "0.5": {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"},
-    "0.6": {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"},
-    "0.7": {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"},
-    "0.8": {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"},
-    "0.9": {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"},
 }
-"""Lowered thresholds for the encodings of large writes. Their names differ between releases."""
+"""The thresholds of the releases that have other names for them."""
 EARLY_COMPACTION = {"LOG_COMPACT_BYTES": "4096", "FIRST_SEGMENT_BYTES": "8192"}
 """Lower thresholds for log compaction, in release 0.3 and later."""
 NOT_STORED = ("raftnode.log", "worker.log")
@@ -131,7 +128,8 @@ def work(cluster: Cluster, release: str) -> None:
         blocking.execute("BEGIN IMMEDIATE")
         first.call("write_rows", "late")
         first.call("write_many_rows")
-        for race in RACES:
+        # From release 0.10, a transaction keeps its locks, so there would be no race.
+        for race in () if has(release, "0.10") else RACES:
             first.call("prepare_race", race)
             cluster.assert_equal("n1", "n2")
             second.call("begin_race", race)
@@ -182,7 +180,7 @@ def make(release: str, directory: Path) -> None:
         # test may listen on them.
         for name, url in cluster.urls.items():
             cluster.urls[name] = url.replace("127.0.0.1", "127.0.3.1")
-        limits = FEW_ROWS[release]
+        limits = EARLIER_FEW_ROWS.get(release, FEW_ROWS)
         cluster.roots = dict.fromkeys(cluster.names, sources(release, directory / "a", limits))
         if has(release, "0.3"):
             cluster.roots["n2"] = sources(release, directory / "b", limits | EARLY_COMPACTION)

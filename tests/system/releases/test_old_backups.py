@@ -1,6 +1,7 @@
-"""The backups of each earlier layout restore and expire, and release 0.9 leaves new ones alone."""
+"""The backups of each layout restore and expire, and release 0.9 leaves new ones alone."""
 
 import json
+import re
 
 import pytest
 
@@ -10,6 +11,7 @@ from tests.system.releases.stored import BACKUP_ALIASES, BACKUP_SETTINGS, unpack
 
 RELEASES = ["0.5", "0.6", "0.7", "0.9"]
 """Release 0.5 introduced `autobackup`, and 0.8 writes the same layout as 0.9."""
+DAILY_NAME = re.compile(r"-(cluster|daily)-")
 pytestmark = pytest.mark.cluster
 
 
@@ -64,13 +66,14 @@ def test_stored_backups_restore_and_expire(release, cluster):
     for name in ("directory", "bucket"):
         directory = cluster.directory / name
         cluster.settings["BACKUPS"] = name if name == "bucket" else str(directory)
-        first, _ = (run["name"] for run in runs(cluster) if "-cluster-" in run["name"])
+        first, _ = (run["name"] for run in runs(cluster) if DAILY_NAME.search(run["name"]))
         assert_restores("first", "--run", first)
 
         claim(directory, first[-8:], cluster.status("n1")["cluster_id"][:8])
         manual = {file for file in files(directory) if file.startswith("manual/")}
         back_up(cluster)
-        (new,) = directory.glob("*-daily-*")
+        # The bucket's stand-in keeps the empty directories of expired backups.
+        (new,) = {file.parent for file in directory.glob("*-daily-*/*")}
         assert files(directory) == manual | {f"{new.name}/{file}" for file in files(new)}
     assert_restores("manual", "manual", "--storage", "bucket")
 

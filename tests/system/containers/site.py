@@ -412,7 +412,8 @@ class Site:
         data = container.get("notes").json()
         assert set(self.acknowledged) <= data["notes"].keys()
         assert set(data["notes"].values()) == {PRICES.get(variant, 1)}
-        assert [name for name, count in Counter(data["runs"]).items() if count > 1] == []
+        repeated = [name for name, count in Counter(data["runs"]).items() if count > 1]
+        assert not repeated, f"These have run more than once: {repeated}"
 
     def _save_logs(self) -> None:
         for container in self.containers:

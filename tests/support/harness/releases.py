@@ -25,6 +25,7 @@ COMMITS = {
     "0.7": "c82efa49",
     "0.8": "39d25c04",
     "0.9": "7d070b54",
+    "0.10": "291dbe6a2",
 }
 SUPPORTED = [
     release

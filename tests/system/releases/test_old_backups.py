@@ -9,7 +9,7 @@ from tests.support.harness import Cluster, dump
 from tests.system.releases.__main__ import sources
 from tests.system.releases.stored import BACKUP_ALIASES, BACKUP_SETTINGS, unpack
 
-RELEASES = ["0.5", "0.6", "0.7", "0.9"]
+RELEASES = ["0.5", "0.6", "0.7", "0.9", "0.10"]
 """Release 0.5 introduced `autobackup`, and 0.8 writes the same layout as 0.9."""
 DAILY_NAME = re.compile(r"-(cluster|daily)-")
 pytestmark = pytest.mark.cluster

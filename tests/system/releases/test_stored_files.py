@@ -36,6 +36,7 @@ CONFLICTS = {
     "0.7": set(),
     "0.8": set(),
     "0.9": set(),
+    "0.10": set(),
 }
 """The reasons for which each release rejected entries. Current code triggers few of them."""
 
